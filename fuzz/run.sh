@@ -1,8 +1,8 @@
 #!/bin/bash
-# fuzz/run.sh SECONDS [TARGET …]: builds the targets with the stable toolchain, and runs each for so long.
+# fuzz/run.sh SECONDS [TARGET …]: builds the targets with the stable toolchain, and runs each for SECONDS.
 #
-# Each begins with its part of seeds.tar.xz, and with what earlier runs have left in corpus/. An input that fails is left in
-# artifacts/; the target's program, given that file, fails again. With 0 seconds only what is there is run.
+# Each target starts from its seeds in seeds.tar.xz and from the inputs that earlier runs saved in corpus/. A failing input is
+# saved in artifacts/; pass it to the target's binary to reproduce the failure. With 0 seconds, only the existing corpus is run.
 set -euo pipefail
 seconds=$1
 shift
@@ -10,7 +10,7 @@ built=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../target}/fuzz")
 cd "$(dirname "$0")"
 targets=${*:-$(basename -s .rs fuzz_targets/*.rs) script}
 
-# What cargo-fuzz passes, without a sanitizer. With --target build scripts are spared it.
+# The flags that cargo-fuzz passes, without a sanitizer. --target keeps them from applying to build scripts.
 host=$(rustc --print host-tuple)
 flags="--cfg fuzzing -Cpasses=sancov-module"
 for coverage in level=4 inline-8bit-counters pc-table trace-compares; do

@@ -10,18 +10,18 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::client::health::{self, Word};
-use crate::client::shared::Shared;
+use crate::client::health::{self, HealthState};
+use crate::client::shared::SharedState;
 use crate::config::protected_mode_denies;
 use crate::config::rules::PROTECTED_MODE_TEXT;
 use crate::files;
-use crate::net::Moving;
+use crate::net::DetachedStream;
 use crate::worker::Worker;
-use crate::worker::clients::Exposition;
+use crate::worker::clients::MetricsRenderer;
 use crate::worker::links;
 use crate::worker::node::Node;
 
-use handshakes::Greeter;
+use handshakes::TlsHandshaker;
 
 const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
 /// Maximum number of unauthenticated connections to the peer port, so that they cannot exhaust the file
@@ -29,7 +29,7 @@ const TOO_MANY_CLIENTS_TEXT: &str = "ERR max number of clients reached";
 const PEER_HANDSHAKES_MAX: usize = 128;
 
 /// A node's bound listening sockets.
-pub struct Doors {
+pub struct ListenSockets {
     pub clients: Vec<TcpListener>,
     pub tls_clients: Vec<TcpListener>,
     pub http: Vec<TcpListener>,
@@ -40,34 +40,35 @@ pub struct Doors {
 /// Starts one accept thread per listener. The threads run until the process exits.
 pub fn start(
     node: &Arc<Node>,
-    shared: &Arc<Shared>,
-    doors: Doors,
-    exposition: &Exposition,
+    shared: &Arc<SharedState>,
+    sockets: ListenSockets,
+    render_metrics: &MetricsRenderer,
 ) -> io::Result<()> {
     let config = node.config.load();
     let handshakes = if config.uses_tls() { Some(handshakes::start(node)?) } else { None };
-    let greeter = |acceptor| handshakes.as_ref().map(|runtime| Greeter::new(node, runtime, acceptor));
-    for listener in doors.clients {
+    let handshaker =
+        |acceptor| handshakes.as_ref().map(|runtime| TlsHandshaker::new(node, runtime, acceptor));
+    for listener in sockets.clients {
         accept_clients(node, shared, listener, None)?;
     }
-    for listener in doors.tls_clients {
-        accept_clients(node, shared, listener, greeter(|credentials| Some(&credentials.clients)))?;
+    for listener in sockets.tls_clients {
+        accept_clients(node, shared, listener, handshaker(|credentials| Some(&credentials.clients)))?;
     }
-    for listener in doors.http {
-        accept_http(node, shared, exposition, listener, None)?;
+    for listener in sockets.http {
+        accept_http(node, shared, render_metrics, listener, None)?;
     }
-    for listener in doors.tls_http {
-        let greeter = greeter(|credentials| Some(&credentials.clients));
-        accept_http(node, shared, exposition, listener, greeter)?;
+    for listener in sockets.tls_http {
+        let handshaker = handshaker(|credentials| Some(&credentials.clients));
+        accept_http(node, shared, render_metrics, listener, handshaker)?;
     }
-    let unproven = Arc::new(());
-    for listener in doors.peers {
-        let greeter = if config.tls_cluster {
-            greeter(|credentials| credentials.peers.as_ref().map(|peers| &peers.accept))
+    let unauthenticated = Arc::new(());
+    for listener in sockets.peers {
+        let handshaker = if config.tls_cluster {
+            handshaker(|credentials| credentials.peers.as_ref().map(|peers| &peers.accept))
         } else {
             None
         };
-        accept_peers(node, listener, greeter, Arc::clone(&unproven))?;
+        accept_peers(node, listener, handshaker, Arc::clone(&unauthenticated))?;
     }
     Ok(())
 }
@@ -75,58 +76,62 @@ pub fn start(
 /// Distributes client connections round-robin among the workers, after a TLS handshake if `handshaker` is set.
 fn accept_clients(
     node: &Arc<Node>,
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedState>,
     listener: TcpListener,
-    greeter: Option<Greeter>,
+    handshaker: Option<TlsHandshaker>,
 ) -> io::Result<()> {
     let (node, shared) = (Arc::clone(node), Arc::clone(shared));
     let mut workers = (1..node.mailboxes.len()).cycle();
-    let deal = move |node: &Arc<Node>, stream: TcpStream| {
+    let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         let Some(worker) = workers.next() else { return };
-        let (refusal, permit) = (refusal(node, &shared, &stream), shared.clients.permits.take());
-        let hand_over =
+        let (rejection, permit) = (rejection(node, &shared, &stream), shared.clients.permits.take());
+        let hand_off =
             to_worker(node, worker, |worker, stream| worker.clients().accept(worker, stream, permit));
-        match (refusal, &greeter) {
-            (None, None) => hand_over(Moving::Plain(stream)),
-            (None, Some(greeter)) => greeter.greet(stream, None, hand_over),
+        match (rejection, &handshaker) {
+            (None, None) => hand_off(DetachedStream::Plain(stream)),
+            (None, Some(handshaker)) => handshaker.handshake(stream, None, hand_off),
             (Some(text), None) => {
                 // Best effort: the connection is closed whether or not the error fits in the socket buffer.
                 let _ = io::Write::write_all(&mut &stream, format!("-{text}\r\n").as_bytes());
             }
             // A TLS handshake is too expensive just to report that `maxclients` is reached.
             (Some(TOO_MANY_CLIENTS_TEXT), Some(_)) => {}
-            (Some(text), Some(greeter)) => greeter.greet(stream, Some(format!("-{text}\r\n")), hand_over),
+            (Some(text), Some(handshaker)) => {
+                handshaker.handshake(stream, Some(format!("-{text}\r\n")), hand_off);
+            }
         }
     };
     thread::Builder::new().name("gyre-accept".into()).spawn(move || {
-        wait_until_well(&node);
-        accept(&node, &listener, deal)
+        wait_until_ready(&node);
+        accept(&node, &listener, dispatch)
     })?;
     Ok(())
 }
 
 fn accept_http(
     node: &Arc<Node>,
-    shared: &Arc<Shared>,
-    exposition: &Exposition,
+    shared: &Arc<SharedState>,
+    render_metrics: &MetricsRenderer,
     listener: TcpListener,
-    greeter: Option<Greeter>,
+    handshaker: Option<TlsHandshaker>,
 ) -> io::Result<()> {
-    let (node, shared, exposition) = (Arc::clone(node), Arc::clone(shared), Arc::clone(exposition));
+    let (node, shared, render_metrics) = (Arc::clone(node), Arc::clone(shared), Arc::clone(render_metrics));
     let mut workers = (1..node.mailboxes.len()).cycle();
-    let deal = move |node: &Arc<Node>, stream: TcpStream| {
+    let dispatch = move |node: &Arc<Node>, stream: TcpStream| {
         // Over the limit, close the connection without a response: HTTP clients retry.
-        if shared.http.in_use() < files::http_part(node.config.load().maxclients)
+        if shared.http.in_use() < files::http_connections_max(node.config.load().maxclients)
             && let Some(worker) = workers.next()
         {
-            let (exposition, permit) = (Arc::clone(&exposition), shared.http.take());
-            let hand_over = to_worker(node, worker, |worker, stream| {
-                worker.clients().accept_http(worker, stream, permit, exposition);
+            let (render_metrics, permit) = (Arc::clone(&render_metrics), shared.http.take());
+            let hand_off = to_worker(node, worker, |worker, stream| {
+                worker.clients().accept_http(worker, stream, permit, render_metrics);
             });
-            secure(greeter.as_ref(), stream, hand_over);
+            hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
         }
     };
-    thread::Builder::new().name("gyre-accept-http".into()).spawn(move || accept(&node, &listener, deal))?;
+    thread::Builder::new()
+        .name("gyre-accept-http".into())
+        .spawn(move || accept(&node, &listener, dispatch))?;
     Ok(())
 }
 
@@ -135,26 +140,33 @@ fn accept_http(
 fn accept_peers(
     node: &Arc<Node>,
     listener: TcpListener,
-    greeter: Option<Greeter>,
-    unproven: Arc<()>,
+    handshaker: Option<TlsHandshaker>,
+    unauthenticated: Arc<()>,
 ) -> io::Result<()> {
     let node = Arc::clone(node);
-    let deal = move |node: &Arc<Node>, stream| {
-        if Arc::weak_count(&unproven) < PEER_HANDSHAKES_MAX {
-            let counted = Arc::downgrade(&unproven);
-            let hand_over = to_worker(node, 0, |worker, stream| links::accept(worker, stream, counted));
-            secure(greeter.as_ref(), stream, hand_over);
+    let dispatch = move |node: &Arc<Node>, stream| {
+        if Arc::weak_count(&unauthenticated) < PEER_HANDSHAKES_MAX {
+            let handshake_guard = Arc::downgrade(&unauthenticated);
+            let hand_off =
+                to_worker(node, 0, |worker, stream| links::accept(worker, stream, handshake_guard));
+            hand_off_after_tls(handshaker.as_ref(), stream, hand_off);
         }
     };
-    thread::Builder::new().name("gyre-accept-peer".into()).spawn(move || accept(&node, &listener, deal))?;
+    thread::Builder::new()
+        .name("gyre-accept-peer".into())
+        .spawn(move || accept(&node, &listener, dispatch))?;
     Ok(())
 }
 
 /// Passes `stream` to `hand_off`, after a TLS handshake if `handshaker` is set.
-fn secure(greeter: Option<&Greeter>, stream: TcpStream, hand_over: impl FnOnce(Moving) + Send + 'static) {
-    match greeter {
-        None => hand_over(Moving::Plain(stream)),
-        Some(greeter) => greeter.greet(stream, None, hand_over),
+fn hand_off_after_tls(
+    handshaker: Option<&TlsHandshaker>,
+    stream: TcpStream,
+    hand_off: impl FnOnce(DetachedStream) + Send + 'static,
+) {
+    match handshaker {
+        None => hand_off(DetachedStream::Plain(stream)),
+        Some(handshaker) => handshaker.handshake(stream, None, hand_off),
     }
 }
 
@@ -162,10 +174,10 @@ fn secure(greeter: Option<&Greeter>, stream: TcpStream, hand_over: impl FnOnce(M
 fn to_worker(
     node: &Arc<Node>,
     worker: usize,
-    take: impl FnOnce(&Rc<Worker>, Moving) + Send + 'static,
-) -> impl FnOnce(Moving) + Send + 'static {
+    on_connection: impl FnOnce(&Rc<Worker>, DetachedStream) + Send + 'static,
+) -> impl FnOnce(DetachedStream) + Send + 'static {
     let node = Arc::clone(node);
-    move |stream| node.on_worker(worker, |worker| take(worker, stream))
+    move |stream| node.on_worker(worker, |worker| on_connection(worker, stream))
 }
 
 /// Delays accepting clients until the node is ready, or a deadline passes.
@@ -173,15 +185,18 @@ fn to_worker(
 /// A restarted node needs a few milliseconds to connect to its peers, check its clock against theirs and load
 /// the ACL. Clients that connect meanwhile wait in the listen backlog instead of receiving errors. If too few
 /// peers are up, the deadline ensures that clients still get an error promptly.
-fn wait_until_well(node: &Node) {
+fn wait_until_ready(node: &Node) {
     const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
     // A node with no peer to check its clock against falls back to its own clock within this time.
     const CLOCK_WAIT_MAX: Duration = Duration::from_secs(4);
-    let begun = Instant::now();
-    while matches!(health::of(node).word, Word::Forming | Word::Starting | Word::Unavailable) {
+    let started = Instant::now();
+    while matches!(
+        health::of(node).state,
+        HealthState::Bootstrapping | HealthState::Starting | HealthState::Unavailable
+    ) {
         let wait_max =
-            if node.clock.is_settled() || !node.has_formed() { QUORUM_WAIT_MAX } else { CLOCK_WAIT_MAX };
-        if begun.elapsed() >= wait_max {
+            if node.clock.is_trusted() || !node.is_bootstrapped() { QUORUM_WAIT_MAX } else { CLOCK_WAIT_MAX };
+        if started.elapsed() >= wait_max {
             return;
         }
         thread::sleep(Duration::from_millis(5));
@@ -191,7 +206,7 @@ fn wait_until_well(node: &Node) {
 fn accept(
     node: &Arc<Node>,
     listener: &TcpListener,
-    mut hand_over: impl FnMut(&Arc<Node>, TcpStream),
+    mut dispatch: impl FnMut(&Arc<Node>, TcpStream),
 ) -> io::Result<()> {
     loop {
         let stream = match listener.accept() {
@@ -207,28 +222,28 @@ fn accept(
             return Ok(());
         }
         // If the socket options cannot be set, the connection is already closed.
-        if prepare(node, &stream).is_ok() {
-            hand_over(node, stream);
+        if set_socket_options(node, &stream).is_ok() {
+            dispatch(node, stream);
         }
     }
 }
 
 /// Returns the error with which to reject a new client, if any.
-fn refusal(node: &Node, shared: &Shared, stream: &TcpStream) -> Option<&'static str> {
+fn rejection(node: &Node, shared: &SharedState, stream: &TcpStream) -> Option<&'static str> {
     let config = node.config.load();
     // A socket without a peer address is already disconnected.
-    let is_stranger = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
-    if is_stranger {
+    let is_denied = stream.peer_addr().is_ok_and(|address| protected_mode_denies(&config, address.ip()));
+    if is_denied {
         Some(PROTECTED_MODE_TEXT)
     } else if shared.clients.permits.in_use() >= config.maxclients {
-        shared.clients.refused.fetch_add(1, Ordering::Relaxed);
+        shared.clients.rejected.fetch_add(1, Ordering::Relaxed);
         Some(TOO_MANY_CLIENTS_TEXT)
     } else {
         None
     }
 }
 
-fn prepare(node: &Node, stream: &TcpStream) -> io::Result<()> {
+fn set_socket_options(node: &Node, stream: &TcpStream) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     stream.set_nodelay(true)?;
     let keepalive = node.config.load().tcp_keepalive_seconds;

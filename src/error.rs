@@ -11,7 +11,7 @@ use crate::tls::TlsError;
 
 /// An error that prevents a node from starting, or stops it.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum StartupError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -31,30 +31,30 @@ pub enum StartError {
     },
     /// The store has corruption that the node can neither salvage online nor tolerate.
     #[error(
-        "{what}\nIf other nodes have replicas of this node's data, move {dir} away and start this node with the same settings and \
+        "{reason}\nIf other nodes have replicas of this node's data, move {dir} away and start this node with the same settings and \
          `--node-id` (see `gyre status` on another node): it then restores its data from them. Otherwise, restore the directory \
          from a copy.",
         dir = dir.display()
     )]
-    Damaged {
+    Corrupt {
         dir: PathBuf,
         /// The corruption and its location.
-        what: StorageError,
+        reason: StorageError,
     },
     /// The store cannot be opened or read.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The stored identity or cluster metadata is corrupt, or contradicts the settings.
-    #[error("{what}")]
+    #[error("{reason}")]
     Identity {
         /// The problem and its remedy.
-        what: String,
+        reason: String,
     },
     /// The node stopped itself after a fatal error.
-    #[error("this node has stopped: {why}")]
-    GivenUp {
+    #[error("this node has stopped: {reason}")]
+    Fatal {
         /// The problem that the operator must fix.
-        why: String,
+        reason: String,
     },
     /// The OS failed to provide a thread, a signal handler or a similar resource.
     #[error("cannot start: {0}")]

@@ -7,29 +7,32 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for peer connections, listeners, logs, pipes and timers.
-const OTHERS: usize = 256;
+const RESERVED_DESCRIPTORS: usize = 256;
 /// Minimum number of descriptors reserved for the store's SST files.
-const TABLES_MIN: usize = 256;
+const SST_FILES_MIN: usize = 256;
 
 /// The descriptor budgets of clients and of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shares {
+pub struct DescriptorBudget {
     pub clients: usize,
     /// Maximum number of SST files open at once.
-    pub tables: usize,
+    pub sst_files: usize,
 }
 
 /// Divides `files` descriptors. Clients get up to `maxclients`, after the reserves. HTTP connections get [a
-/// fraction](http_part) of that number, and the store gets the rest.
-pub fn share(files: usize, wanted: usize) -> Shares {
-    let free = files.saturating_sub(OTHERS + TABLES_MIN);
-    let clients = wanted.min(free - http_part(free)).max(1);
-    Shares { clients, tables: TABLES_MIN + free.saturating_sub(clients + http_part(clients)) }
+/// fraction](http_connections_max) of that number, and the store gets the rest.
+pub fn divide(files: usize, maxclients: usize) -> DescriptorBudget {
+    let free = files.saturating_sub(RESERVED_DESCRIPTORS + SST_FILES_MIN);
+    let clients = maxclients.min(free - http_connections_max(free)).max(1);
+    DescriptorBudget {
+        clients,
+        sst_files: SST_FILES_MIN + free.saturating_sub(clients + http_connections_max(clients)),
+    }
 }
 
 /// The HTTP connection limit for a given client limit. The limits are separate, so neither kind can starve
 /// the other.
-pub fn http_part(clients: usize) -> usize {
+pub fn http_connections_max(clients: usize) -> usize {
     clients / 4
 }
 
@@ -47,19 +50,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_the_others_can_spare() {
-        for (files, wanted, clients, tables) in [
+    fn clients_get_the_descriptors_that_are_not_reserved() {
+        for (files, maxclients, clients, sst_files) in [
             (20_000, 10_000, 10_000, 7_244),
             (1_024, 10_000, 384, 288),
             (1_024, 100, 100, 643),
             (64, 10_000, 1, 256),
         ] {
-            assert_eq!(share(files, wanted), Shares { clients, tables }, "{files} {wanted}");
+            assert_eq!(
+                divide(files, maxclients),
+                DescriptorBudget { clients, sst_files },
+                "{files} {maxclients}"
+            );
         }
     }
 
     #[test]
-    fn the_limit_is_raised_to_the_hard_one() {
+    fn the_soft_limit_is_raised_to_the_hard_limit() {
         let limit = raise_limit();
         let now = getrlimit(Resource::Nofile);
         assert_eq!(now.current, now.maximum);

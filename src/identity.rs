@@ -3,7 +3,7 @@
 //! Both are stored in the data directory, which may be a stale copy. In every handshake, the peer reports the
 //! latest incarnation of this node that it has seen. If the directory has no record of that incarnation,
 //! another process has run as this node since the copy was made. This process then moves to a higher
-//! incarnation, and serves no replica reads until anti-entropy has completed ([`Identity::succeed`]).
+//! incarnation, and serves no replica reads until anti-entropy has completed ([`LocalIdentity::advance_if_stale`]).
 //! Identity fencing by the peers ensures that the other process has exited (see `fencing` in
 //! [`crate::worker::links`]).
 
@@ -11,13 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use gyre_cluster::coordinator::TransactionTable;
+use gyre_cluster::incarnation::IncarnationHistory;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
-use gyre_cluster::starts::Starts;
 use gyre_storage::{ExpiryPass, Hlc, SLOTS, SlotSet, StorageError, Store, UnixMillis};
 use parking_lot::Mutex;
 
-use crate::error::StartError;
+use crate::error::StartupError;
 
 pub(crate) const META_NODE_ID: &str = "node-id";
 pub(crate) const META_INCARNATION: &str = "incarnation";
@@ -26,38 +26,38 @@ pub(crate) const META_USERS: &str = "users";
 /// Name of the new cluster for which the directory left its old one ([`leave_cluster`]).
 const META_NEW_CLUSTER: &str = "new-cluster";
 /// Number of hints scanned per step.
-const HINTS: usize = 10_000;
+const HINTS_PER_STEP: usize = 10_000;
 
 /// The node's ID and incarnation history.
-pub struct Identity {
+pub struct LocalIdentity {
     pub node: NodeId,
-    starts: Mutex<Starts>,
+    history: Mutex<IncarnationHistory>,
     /// Held while the process moves to a higher incarnation.
-    succeeding: Mutex<()>,
+    advance_lock: Mutex<()>,
     /// The latest incarnation, which identifies this process.
     incarnation: AtomicU64,
     /// Approximately when the directory was last in use before this start; zero if never.
     last_used: Hlc,
 }
 
-impl Identity {
-    /// Loads the identity from `store` and begins a new incarnation. A new store gets the ID `configured`, or a
+impl LocalIdentity {
+    /// Loads the identity from `store` and begins a new incarnation. A new store gets the ID `with_requirepass`, or a
     /// random one.
     ///
     /// # Errors
-    /// [`StartError`] if the store belongs to a node other than `configured`, or cannot be read or written.
-    pub fn begin(store: &Store, wanted: Option<NodeId>) -> Result<Identity, StartError> {
-        let node = node_id(store, wanted)?;
-        let damaged = |_| damaged(META_INCARNATION);
+    /// [`StartupError`] if the store belongs to a node other than `with_requirepass`, or cannot be read or written.
+    pub fn load(store: &Store, configured: Option<NodeId>) -> Result<LocalIdentity, StartupError> {
+        let node = node_id(store, configured)?;
+        let to_error = |_| corrupt_metadata(META_INCARNATION);
         let stored = store.meta_get(META_INCARNATION)?.unwrap_or_default();
-        let mut starts = Starts::decode(&stored).map_err(damaged)?;
-        starts.begin(rand::random());
-        store.meta_put(META_INCARNATION, &starts.encode())?;
-        Ok(Identity {
+        let mut history = IncarnationHistory::decode(&stored).map_err(to_error)?;
+        history.record_start(rand::random());
+        store.meta_put(META_INCARNATION, &history.encode())?;
+        Ok(LocalIdentity {
             node,
-            incarnation: AtomicU64::new(starts.current()),
-            starts: Mutex::new(starts),
-            succeeding: Mutex::default(),
+            incarnation: AtomicU64::new(history.current()),
+            history: Mutex::new(history),
+            advance_lock: Mutex::default(),
             last_used: store.clock_mark(),
         })
     }
@@ -70,32 +70,32 @@ impl Identity {
 
     /// Whether `incarnation` is in the directory's history of this node; 0 means no incarnation.
     pub fn knows(&self, incarnation: u64) -> bool {
-        self.starts.lock().knows(incarnation)
+        self.history.lock().knows(incarnation)
     }
 
-    /// Calls [`Identity::go_on_after`] if the directory has no record of incarnation `other`, which means
+    /// Calls [`LocalIdentity::advance_past`] if the directory has no record of incarnation `other`, which means
     /// that it is a stale copy.
-    pub fn succeed(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
-        let _exclusive = self.succeeding.lock();
-        if self.knows(other) { Ok(()) } else { self.go_on_after(store, other, ring) }
+    pub fn advance_if_stale(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
+        let _exclusive = self.advance_lock.lock();
+        if self.knows(other) { Ok(()) } else { self.advance_past(store, other, ring) }
     }
 
     /// Moves to an incarnation above `other`, which may have had data that this directory lacks. Slots that
     /// have other replicas in `ring` serve no replica reads until anti-entropy has completed. May block on
     /// disk I/O.
-    pub fn go_on_after(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
+    pub fn advance_past(&self, store: &Store, other: u64, ring: &Ring) -> Result<(), StorageError> {
         // Mark the slots before recording the incarnation, so that a crash in between repeats both steps.
-        store.distrust(&shared(ring, self.node))?;
-        let mut starts = self.starts.lock().clone();
-        starts.succeed(other, rand::random());
-        store.meta_put(META_INCARNATION, &starts.encode())?;
-        self.incarnation.store(starts.current(), Ordering::Release);
-        *self.starts.lock() = starts;
+        store.mark_incomplete(&shared_slots(ring, self.node))?;
+        let mut history = self.history.lock().clone();
+        history.advance_past(other, rand::random());
+        store.meta_put(META_INCARNATION, &history.encode())?;
+        self.incarnation.store(history.current(), Ordering::Release);
+        *self.history.lock() = history;
         Ok(())
     }
 
     /// How long the directory had been unused when this process started.
-    pub fn idle_before(&self, started_at: UnixMillis) -> Duration {
+    pub fn downtime_before(&self, started_at: UnixMillis) -> Duration {
         Duration::from_millis(started_at.0.saturating_sub(self.last_used.millis()))
     }
 }
@@ -107,7 +107,7 @@ impl Identity {
 /// # Errors
 /// [`StorageError`]. The call must then be repeated.
 pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
-    if store.meta_get(META_NODE_ID)?.is_none() || is_left_for(store, name)? {
+    if store.meta_get(META_NODE_ID)?.is_none() || is_detached_for(store, name)? {
         return Ok(());
     }
     TransactionTable::clear_log(store)?;
@@ -115,20 +115,24 @@ pub fn leave_cluster(store: &Store, name: &str) -> Result<(), StorageError> {
     // through anti-entropy, or is handed off to its new replicas.
     let mut pass = Some(ExpiryPass::default());
     while let Some(step) = pass {
-        pass = store.expire_hints(step, Hlc(u64::MAX), HINTS)?;
+        pass = store.expire_hints(step, Hlc(u64::MAX), HINTS_PER_STEP)?;
     }
     let clock = store.clock_mark();
     store.mark_slots(&(0..SLOTS).map(|slot| (slot, clock)).collect::<Vec<_>>())?;
     // The users protect the data in the new cluster as well, even before their replicas there have received them.
     let users = store.meta_get(META_USERS)?;
     let users = users.as_deref().map(|users| (META_USERS, users));
-    store.meta_keep(&Vec::from_iter([(META_NEW_CLUSTER, name.as_bytes())].into_iter().chain(users)))?;
-    tracing::warn!(name, "detached the data directory from its cluster: this node bootstraps a new cluster under a new node ID");
+    store
+        .meta_replace_all(&Vec::from_iter([(META_NEW_CLUSTER, name.as_bytes())].into_iter().chain(users)))?;
+    tracing::warn!(
+        name,
+        "detached the data directory from its cluster: this node bootstraps a new cluster under a new node ID"
+    );
     Ok(())
 }
 
-fn is_left_for(store: &Store, name: &str) -> Result<bool, StorageError> {
-    Ok(store.meta_get(META_NEW_CLUSTER)?.is_some_and(|left_for| left_for == name.as_bytes()))
+fn is_detached_for(store: &Store, name: &str) -> Result<bool, StorageError> {
+    Ok(store.meta_get(META_NEW_CLUSTER)?.is_some_and(|stored| stored == name.as_bytes()))
 }
 
 /// Whether `store` holds data from a previous cluster ([`leave_cluster`]).
@@ -137,34 +141,35 @@ pub fn has_data(store: &Store) -> Result<bool, StorageError> {
 }
 
 /// The slots that `node` replicates together with at least one other node.
-pub(crate) fn shared(ring: &Ring, node: NodeId) -> SlotSet {
+pub(crate) fn shared_slots(ring: &Ring, node: NodeId) -> SlotSet {
     let is_shared = |slot: &u16| ring.is_replica(node, *slot) && ring.replicas(*slot).len() > 1;
-    let mut shared = SlotSet::default();
-    (0..SLOTS).filter(is_shared).for_each(|slot| shared.insert(slot));
-    shared
+    let mut shared_slots = SlotSet::default();
+    (0..SLOTS).filter(is_shared).for_each(|slot| shared_slots.insert(slot));
+    shared_slots
 }
 
-fn node_id(store: &Store, wanted: Option<NodeId>) -> Result<NodeId, StartError> {
+fn node_id(store: &Store, configured: Option<NodeId>) -> Result<NodeId, StartupError> {
     let stored = match store.meta_get(META_NODE_ID)? {
         Some(bytes) => {
-            let number = bytes.try_into().map(u64::from_be_bytes).map_err(|_| damaged(META_NODE_ID))?;
+            let number =
+                bytes.try_into().map(u64::from_be_bytes).map_err(|_| corrupt_metadata(META_NODE_ID))?;
             Some(NodeId(number))
         }
         None => None,
     };
-    match (stored, wanted) {
-        (Some(stored), Some(wanted)) if stored != wanted => Err(StartError::Identity {
-            what: format!("`node-id` is {wanted}, but the data directory belongs to node {stored}"),
+    match (stored, configured) {
+        (Some(stored), Some(configured)) if stored != configured => Err(StartupError::Identity {
+            reason: format!("`node-id` is {configured}, but the data directory belongs to node {stored}"),
         }),
         (Some(stored), _) => Ok(stored),
-        (None, wanted) => {
-            let id = wanted.unwrap_or_else(|| NodeId::from_random(rand::random()));
+        (None, configured) => {
+            let id = configured.unwrap_or_else(|| NodeId::from_random(rand::random()));
             store.meta_put(META_NODE_ID, &id.0.to_be_bytes())?;
             Ok(id)
         }
     }
 }
 
-fn damaged(name: &str) -> StartError {
-    StartError::Identity { what: format!("the stored metadata record `{name}` is corrupt") }
+fn corrupt_metadata(name: &str) -> StartupError {
+    StartupError::Identity { reason: format!("the stored metadata record `{name}` is corrupt") }
 }

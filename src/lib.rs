@@ -2,7 +2,10 @@
 //!
 //! This crate is the I/O shell around the pure cores of `gyre-cluster`: sockets, threads, settings and
 //! commands. See ARCHITECTURE.md for an overview and the path of a request.
-#![allow(unreachable_pub, reason = "this crate exports only `main`; `pub` marks the items that other modules may use")]
+#![allow(
+    unreachable_pub,
+    reason = "this crate exports only `main`; `pub` marks the items that other modules may use"
+)]
 
 mod accept;
 mod client;

@@ -7,9 +7,9 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 
 use crate::config::Addresses;
-use crate::error::StartError;
+use crate::error::StartupError;
 
-pub use stream::{Moving, Reader, Stream, Writer};
+pub use stream::{DetachedStream, NetStream, StreamReader, StreamWriter};
 
 /// Size of the listen backlog.
 const BACKLOG: i32 = 511;
@@ -18,25 +18,26 @@ const BACKLOG: i32 = 511;
 /// Returns no listeners if `port` is 0. `setting` names the port in errors.
 ///
 /// # Errors
-/// [`StartError::Listen`] if any other address cannot be bound, or all addresses were skipped.
+/// [`StartupError::Listen`] if any other address cannot be bound, or all addresses were skipped.
 pub fn listen(
     addresses: &Addresses,
     port: u16,
     setting: &'static str,
-) -> Result<Vec<TcpListener>, StartError> {
+) -> Result<Vec<TcpListener>, StartupError> {
     let mut listeners = Vec::new();
     if port == 0 {
         return Ok(listeners);
     }
     let mut missing = None;
     for address in addresses.iter() {
-        let refused = |source| StartError::Listen { address: (address.ip, port).into(), setting, source };
+        let listen_error =
+            |source| StartupError::Listen { address: (address.ip, port).into(), setting, source };
         match open((address.ip, port).into()) {
             Ok(listener) => listeners.push(listener),
             Err(error) if address.is_optional && error.kind() != io::ErrorKind::AddrInUse => {
-                missing = Some(refused(error));
+                missing = Some(listen_error(error));
             }
-            Err(error) => return Err(refused(error)),
+            Err(error) => return Err(listen_error(error)),
         }
     }
     match missing {
@@ -58,55 +59,55 @@ fn open(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// A drained buffer with a larger capacity is freed instead of reused.
-const KEPT_BYTES_MAX: usize = 1 << 20;
+const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 /// The write half of a socket, and the send offset into the caller's buffer.
-pub struct Sender {
-    write: Writer,
+pub struct SocketSender {
+    write: StreamWriter,
     sent: Cell<usize>,
     closed: Cell<bool>,
     /// Whether the socket is full and a task is waiting for it to become writable.
-    pub waits: Cell<bool>,
+    pub is_blocked: Cell<bool>,
 }
 
 /// The result of a non-blocking send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sent {
+pub enum SendProgress {
     /// Everything was sent; the buffer is empty.
     All,
     /// The socket is full; this many bytes remain.
-    Left(usize),
+    Remaining(usize),
 }
 
-impl Sender {
+impl SocketSender {
     /// Creates a sender at offset zero.
-    pub fn new(write: Writer) -> Sender {
-        Sender { write, sent: Cell::new(0), closed: Cell::new(false), waits: Cell::new(false) }
+    pub fn new(write: StreamWriter) -> SocketSender {
+        SocketSender { write, sent: Cell::new(0), closed: Cell::new(false), is_blocked: Cell::new(false) }
     }
 
     /// Writes as much of `out` as possible without blocking. Between calls, the caller may append to `out`
     /// but must not remove bytes.
-    pub fn send(&self, out: &mut Vec<u8>) -> io::Result<Sent> {
+    pub fn send(&self, out: &mut Vec<u8>) -> io::Result<SendProgress> {
         while let Some(rest) = out.get(self.sent.get()..).filter(|rest| !rest.is_empty()) {
             match self.write.try_write(rest) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(bytes) => self.sent.set(self.sent.get() + bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let left = rest.len();
+                    let remaining = rest.len();
                     self.drop_sent(out);
-                    return Ok(Sent::Left(left));
+                    return Ok(SendProgress::Remaining(remaining));
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
         self.sent.set(0);
-        if out.capacity() > KEPT_BYTES_MAX {
+        if out.capacity() > RETAINED_BYTES_MAX {
             *out = Vec::new();
         } else {
             out.clear();
         }
-        Ok(Sent::All)
+        Ok(SendProgress::All)
     }
 
     /// Discards the sent prefix once it is at least half of the buffer, so that a buffer that never fully
@@ -135,7 +136,7 @@ impl Sender {
         }
     }
 
-    /// Whether [`Sender::close`] was called.
+    /// Whether [`SocketSender::close`] was called.
     pub fn is_closed(&self) -> bool {
         self.closed.get()
     }

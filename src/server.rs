@@ -8,30 +8,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-use gyre_cluster::control::Input;
+use gyre_cluster::control::ControlInput;
 use gyre_storage::{StorageError, Store, StoreOptions};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
-use crate::accept::{self, Doors};
+use crate::accept::{self, ListenSockets};
 use crate::client::acl;
 use crate::client::commands::gyre::backup;
 use crate::client::connections::Connections;
-use crate::client::shared::Shared;
+use crate::client::shared::SharedState;
 use crate::config::{Config, peer_bind};
 use crate::control::{self, rejoin};
-use crate::error::StartError;
+use crate::error::StartupError;
 use crate::files;
 use crate::identity;
 use crate::logging;
 use crate::net;
 use crate::operator::{banner, gauges};
-use crate::worker::clients::Exposition;
+use crate::worker::clients::MetricsRenderer;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
-use crate::worker::{self, storekeeping};
+use crate::worker::{self, maintenance};
 
 /// The reason why a node stopped.
-enum Ended {
+enum ExitReason {
     /// It received a stop signal.
     Stopped,
     /// It must restart in a new process, with an empty store ([`rejoin`]).
@@ -46,14 +46,14 @@ pub fn serve(config: Config, has_new_cluster: bool) -> Result<(), String> {
     logging::start(config.log_level, config.log_format);
     logging::abort_on_panic();
     match run(config, has_new_cluster).map_err(|error| error.to_string())? {
-        Ended::Stopped => Ok(()),
-        Ended::Rejoining => Err(begin_anew()),
+        ExitReason::Stopped => Ok(()),
+        ExitReason::Rejoining => Err(re_execute()),
     }
 }
 
 /// Replaces this process with a new one of the same program and arguments. Returns only on failure, with the
 /// error message.
-fn begin_anew() -> String {
+fn re_execute() -> String {
     let program = std::env::current_exe().unwrap_or_else(|_| "/proc/self/exe".into());
     let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
     format!("cannot re-execute the process; restart this node so that it can rejoin empty: {error}")
@@ -63,47 +63,47 @@ fn begin_anew() -> String {
 /// bootstrap a new cluster.
 ///
 /// # Errors
-/// [`StartError`] if the node cannot start because of its directory, a port or its settings.
-fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
+/// [`StartupError`] if the node cannot start because of its directory, a port or its settings.
+fn run(mut config: Config, has_new_cluster: bool) -> Result<ExitReason, StartupError> {
     let stop = Arc::new(AtomicBool::new(false));
     let mut signals = signal_hook::iterator::Signals::new([SIGTERM, SIGINT, SIGHUP])?;
-    let tables_max = share_files(&mut config);
-    let doors = Doors {
+    let sst_files_max = divide_descriptors(&mut config);
+    let sockets = ListenSockets {
         clients: net::listen(&config.bind, config.port, "port")?,
         tls_clients: net::listen(&config.bind, config.tls_port, "tls-port")?,
         peers: net::listen(&peer_bind(&config)?, config.peer_port, "peer-port")?,
         http: listen_http(&config)?,
         tls_http: net::listen(&config.bind, config.tls_http_port, "tls-http-port")?,
     };
-    let store = open_store(&config, tables_max)?;
+    let store = open_store(&config, sst_files_max)?;
     if has_new_cluster {
         identity::leave_cluster(&store, &config.cluster_name)?;
     }
     // Worker 0 runs the control plane; the others serve clients.
     let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..=config.workers).map(|_| mailbox()).unzip();
     let node = Arc::new(Node::new(config, store, mailboxes)?);
-    let shared = Arc::new(Shared::new(node.mailboxes.len(), node.config.load().request_bytes_max()));
+    let shared = Arc::new(SharedState::new(node.mailboxes.len(), node.config.load().request_bytes_max()));
     acl::refresh::load_persisted(&node, &shared.users)?;
-    banner::say(&node);
+    banner::log(&node);
     let mut threads = Vec::new();
     for (index, tasks) in receivers.into_iter().enumerate() {
         let (node, shared) = (Arc::clone(&node), Arc::clone(&shared));
-        let (name, begin): (_, fn(&_)) = match index {
-            0 => ("gyre-control".into(), control::begin),
+        let (name, on_start): (_, fn(&_)) = match index {
+            0 => ("gyre-control".into(), control::start),
             _ => (format!("gyre-worker-{index}"), |_| ()),
         };
-        let work = move || worker::start(index, node, Connections::new(index, shared), tasks, begin);
+        let work = move || worker::start(index, node, Connections::new(index, shared), tasks, on_start);
         threads.push(spawn(name, work)?);
     }
-    let exposition: Exposition = {
+    let render_metrics: MetricsRenderer = {
         let (node, shared) = (Arc::clone(&node), Arc::clone(&shared));
         Arc::new(move || gauges::exposition(&node, &shared))
     };
-    accept::start(&node, &shared, doors, &exposition)?;
-    let keeper = {
+    accept::start(&node, &shared, sockets, &render_metrics)?;
+    let maintenance = {
         let (node, stop) = (Arc::clone(&node), Arc::clone(&stop));
         spawn("gyre-sync".into(), move || {
-            storekeeping::run(&node, &stop);
+            maintenance::run(&node, &stop);
             Ok(())
         })?
     };
@@ -114,7 +114,10 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     }
     for signal in signals.forever() {
         if signal != SIGHUP {
-            tracing::info!(signal, "stopping: accepting no new connections, and waiting for commands in progress");
+            tracing::info!(
+                signal,
+                "stopping: accepting no new connections, and waiting for commands in progress"
+            );
             break;
         }
         // The terminal that started the node was closed.
@@ -123,17 +126,17 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
     node.stopping.store(true, Ordering::Release);
     // Announce the shutdown, so that peers send no new requests. Requests already received are still
     // answered.
-    node.tell_control(Input::Tick);
+    node.notify_control(ControlInput::Tick);
     let control = threads.remove(0);
-    (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.end()));
+    (1..node.mailboxes.len()).for_each(|index| node.on_worker(index, |worker| worker.request_stop()));
     join(threads);
-    node.on_worker(0, |worker| worker.end());
+    node.on_worker(0, |worker| worker.request_stop());
     join(vec![control]);
     stop.store(true, Ordering::Release);
-    keeper.thread().unpark();
-    join(vec![keeper]);
+    maintenance.thread().unpark();
+    join(vec![maintenance]);
     if node.rejoining.load(Ordering::Acquire) {
-        return Ok(Ended::Rejoining);
+        return Ok(ExitReason::Rejoining);
     }
     match node.store.sync() {
         Ok(()) => tracing::info!("stopped; all acknowledged writes are on disk"),
@@ -142,15 +145,15 @@ fn run(mut config: Config, has_new_cluster: bool) -> Result<Ended, StartError> {
         }
         Err(error) => return Err(error.into()),
     }
-    if let Some(why) = node.given_up.get() {
-        return Err(StartError::GivenUp { why: why.clone() });
+    if let Some(reason) = node.fatal_error.get() {
+        return Err(StartupError::Fatal { reason: reason.clone() });
     }
-    Ok(Ended::Stopped)
+    Ok(ExitReason::Stopped)
 }
 
 /// Binds `http-port`. An explicit port uses the client addresses. The default port uses loopback only, and a
 /// failure to bind it is not fatal.
-fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartError> {
+fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartupError> {
     const SETTING: &str = "http-port";
     match (config.http_port, config.http_port()) {
         (_, None) => Ok(Vec::new()),
@@ -163,9 +166,9 @@ fn listen_http(config: &Config) -> Result<Vec<TcpListener>, StartError> {
 
 /// Lowers `maxclients` to fit the open file limit. Returns the number of SST files that the store may keep
 /// open.
-fn share_files(config: &mut Config) -> usize {
+fn divide_descriptors(config: &mut Config) -> usize {
     let files = files::raise_limit();
-    let files::Shares { clients, tables } = files::share(files, config.maxclients);
+    let files::DescriptorBudget { clients, sst_files } = files::divide(files, config.maxclients);
     if clients < config.maxclients {
         tracing::warn!(
             "Current maximum open files is {files}. maxclients has been reduced from {} to {clients} to compensate for \
@@ -174,13 +177,13 @@ fn share_files(config: &mut Config) -> usize {
         );
         config.maxclients = clients;
     }
-    config.clients_possible = files::share(files, usize::MAX).clients;
-    tables
+    config.maxclients_limit = files::divide(files, usize::MAX).clients;
+    sst_files
 }
 
-fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
+fn open_store(config: &Config, sst_files_max: usize) -> Result<Store, StartupError> {
     let options = StoreOptions {
-        open_tables_max: tables_max,
+        open_tables_max: sst_files_max,
         fsync: config.appendfsync,
         memtable_bytes: config.memtable_size,
         block_cache_bytes: config.block_cache_size,
@@ -193,11 +196,11 @@ fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
         .recursive(true)
         .mode(0o700)
         .create(&config.dir)
-        .map_err(|source| StartError::Directory { dir: config.dir.clone(), source })?;
+        .map_err(|source| StartupError::Directory { dir: config.dir.clone(), source })?;
     let rejoin = rejoin::prepare(&config.dir)?;
-    let store = Store::open(&options).map_err(|what| match what {
-        StorageError::Damaged { .. } => StartError::Damaged { dir: config.dir.clone(), what },
-        what => what.into(),
+    let store = Store::open(&options).map_err(|error| match error {
+        StorageError::Corrupt { .. } => StartupError::Corrupt { dir: config.dir.clone(), reason: error },
+        error => error.into(),
     })?;
     backup::remove_checkpoints(&config.dir);
     store.maintain(config.disk_reserve as u64);
@@ -210,7 +213,7 @@ fn open_store(config: &Config, tables_max: usize) -> Result<Store, StartError> {
 fn spawn(
     name: String,
     body: impl FnOnce() -> io::Result<()> + Send + 'static,
-) -> Result<JoinHandle<io::Result<()>>, StartError> {
+) -> Result<JoinHandle<io::Result<()>>, StartupError> {
     Ok(thread::Builder::new().name(name).spawn(body)?)
 }
 

@@ -20,31 +20,31 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::config::{ClientCertificates, Config};
+use crate::config::{Config, TlsClientAuth};
 
 /// The node's current TLS credentials; empty if no port uses TLS.
 #[derive(Default)]
-pub struct Tls(ArcSwapOption<Credentials>);
+pub struct TlsState(ArcSwapOption<TlsCredentials>);
 
 /// The TLS configurations built from one version of the files.
-pub struct Credentials {
+pub struct TlsCredentials {
     /// The acceptor for RESP and HTTP clients.
     pub clients: TlsAcceptor,
     /// The configuration of peer connections, if they use TLS.
-    pub peers: Option<Peers>,
+    pub peers: Option<PeerTls>,
     /// The state of the files when they were read.
-    pub files: Files,
+    pub files: TlsFileState,
 }
 
 /// Both sides of a peer connection, with mutual certificate authentication.
-pub struct Peers {
+pub struct PeerTls {
     pub accept: TlsAcceptor,
     pub dial: TlsConnector,
 }
 
 /// Paths, modification times and sizes of the TLS files, for change detection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Files(Vec<(PathBuf, Option<(SystemTime, u64)>)>);
+pub struct TlsFileState(Vec<(PathBuf, Option<(SystemTime, u64)>)>);
 
 /// An error in loading the TLS credentials.
 #[derive(Debug, thiserror::Error)]
@@ -54,85 +54,85 @@ pub enum TlsError {
     File { setting: &'static str, path: PathBuf, source: pem::Error },
     /// A certificate in the CA file is invalid.
     #[error("{setting} {path}: {source}", path = .path.display())]
-    Authority { setting: &'static str, path: PathBuf, source: Error },
+    InvalidCa { setting: &'static str, path: PathBuf, source: Error },
     /// The CA file has no certificates.
     #[error("{setting} {path}: {source}", path = .path.display())]
-    NoAuthority { setting: &'static str, path: PathBuf, source: VerifierBuilderError },
+    EmptyCa { setting: &'static str, path: PathBuf, source: VerifierBuilderError },
     /// The certificate and key were rejected, usually because they do not match.
     #[error("tls-cert-file and tls-key-file: {0}{hint}", hint = hint(.0))]
-    Pair(#[from] Error),
+    KeyPair(#[from] Error),
 }
 
-impl Tls {
+impl TlsState {
     /// Loads the credentials that `config` names.
     ///
     /// # Errors
     /// [`TlsError`] if a file is missing or invalid.
-    pub fn new(config: &Config) -> Result<Tls, TlsError> {
-        let tls = Tls::default();
-        tls.replace(Credentials::read(config)?);
+    pub fn new(config: &Config) -> Result<TlsState, TlsError> {
+        let tls = TlsState::default();
+        tls.replace(TlsCredentials::read(config)?);
         Ok(tls)
     }
 
     /// The current credentials.
-    pub fn load(&self) -> Option<Arc<Credentials>> {
+    pub fn load(&self) -> Option<Arc<TlsCredentials>> {
         self.0.load_full()
     }
 
     /// Uses `credentials` for new connections. Existing connections are unaffected.
-    pub fn replace(&self, credentials: Option<Credentials>) {
+    pub fn replace(&self, credentials: Option<TlsCredentials>) {
         self.0.store(credentials.map(Arc::new));
     }
 }
 
-impl Credentials {
+impl TlsCredentials {
     /// Reads the files that `config` names. Returns `None` if no port uses TLS.
     ///
     /// # Errors
     /// [`TlsError`] if a file is missing or invalid.
-    pub fn read(config: &Config) -> Result<Option<Credentials>, TlsError> {
+    pub fn read(config: &Config) -> Result<Option<TlsCredentials>, TlsError> {
         if !config.uses_tls() {
             return Ok(None);
         }
-        let files = Files::of(config);
+        let files = TlsFileState::of(config);
         let certificates = certificates("tls-cert-file", &config.tls_cert_file)?;
         let key = PrivateKeyDer::from_pem_file(&config.tls_key_file)
-            .map_err(|source| refused("tls-key-file", &config.tls_key_file, source))?;
+            .map_err(|source| file_error("tls-key-file", &config.tls_key_file, source))?;
         let trusted = ("tls-ca-cert-file", config.tls_ca_cert_file.as_path());
         let clients = match config.tls_auth_clients {
-            ClientCertificates::No => WebPkiClientVerifier::no_client_auth(),
+            TlsClientAuth::No => WebPkiClientVerifier::no_client_auth(),
             // Only peer connections use TLS, so no client CA is required.
             _ if config.tls_port == 0 && config.tls_http_port == 0 => WebPkiClientVerifier::no_client_auth(),
-            asked => client_verifier(trusted, asked == ClientCertificates::Optional)?,
+            mode => client_verifier(trusted, mode == TlsClientAuth::Optional)?,
         };
         let accept = |verifier: Arc<dyn ClientCertVerifier>| -> Result<TlsAcceptor, TlsError> {
-            let builder = ServerConfig::builder_with_provider(cryptography());
+            let builder = ServerConfig::builder_with_provider(crypto_provider());
             let builder = builder.with_safe_default_protocol_versions()?.with_client_cert_verifier(verifier);
             let config = builder.with_single_cert(certificates.clone(), key.clone_key())?;
             Ok(TlsAcceptor::from(Arc::new(config)))
         };
         let peers = if config.tls_cluster {
-            let of_nodes = ("tls-cluster-ca-cert-file", config.tls_cluster_ca_cert_file.as_path());
-            let trusted = if config.has_cluster_ca() { of_nodes } else { trusted };
-            let builder = ClientConfig::builder_with_provider(cryptography())
+            let cluster_ca = ("tls-cluster-ca-cert-file", config.tls_cluster_ca_cert_file.as_path());
+            let trusted = if config.has_cluster_ca() { cluster_ca } else { trusted };
+            let builder = ClientConfig::builder_with_provider(crypto_provider())
                 .with_safe_default_protocol_versions()?
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyName(server_verifier(trusted)?)));
+                .with_custom_certificate_verifier(Arc::new(AnyHostNameVerifier(server_verifier(trusted)?)));
             let dial = builder.with_client_auth_cert(certificates.clone(), key.clone_key())?;
-            Some(Peers {
+            Some(PeerTls {
                 accept: accept(client_verifier(trusted, false)?)?,
                 dial: TlsConnector::from(Arc::new(dial)),
             })
         } else {
             None
         };
-        Ok(Some(Credentials { clients: accept(clients)?, peers, files }))
+        Ok(Some(TlsCredentials { clients: accept(clients)?, peers, files }))
     }
 }
 
-impl Files {
+impl TlsFileState {
     /// The current state of the files that `config` names.
-    pub fn of(config: &Config) -> Files {
+    pub fn of(config: &Config) -> TlsFileState {
         let names = [
             &config.tls_cert_file,
             &config.tls_key_file,
@@ -143,12 +143,15 @@ impl Files {
             let found = fs::metadata(path).ok()?;
             Some((found.modified().ok()?, found.len()))
         };
-        Files(names.into_iter().map(|path| (path.clone(), state(path))).collect())
+        TlsFileState(names.into_iter().map(|path| (path.clone(), state(path))).collect())
     }
 }
 
-#[expect(deprecated, reason = "the alternative provider has post-quantum key exchange, but more build dependencies")]
-fn cryptography() -> Arc<CryptoProvider> {
+#[expect(
+    deprecated,
+    reason = "the alternative provider has post-quantum key exchange, but more build dependencies"
+)]
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -161,22 +164,22 @@ fn hint(error: &Error) -> &'static str {
     }
 }
 
-fn refused(setting: &'static str, path: &Path, source: pem::Error) -> TlsError {
+fn file_error(setting: &'static str, path: &Path, source: pem::Error) -> TlsError {
     TlsError::File { setting, path: path.into(), source }
 }
 
 fn certificates(setting: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let read = CertificateDer::pem_file_iter(path).and_then(|found| found.collect::<Result<Vec<_>, _>>());
-    read.map_err(|source| refused(setting, path, source))
+    read.map_err(|source| file_error(setting, path, source))
 }
 
 /// The name and path of a CA file setting.
-type Trusted<'a> = (&'static str, &'a Path);
+type CaFile<'a> = (&'static str, &'a Path);
 
-fn authorities((setting, path): Trusted<'_>) -> Result<Arc<RootCertStore>, TlsError> {
+fn root_certificates((setting, path): CaFile<'_>) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(setting, path)? {
-        roots.add(certificate).map_err(|source| TlsError::Authority {
+        roots.add(certificate).map_err(|source| TlsError::InvalidCa {
             setting,
             path: path.into(),
             source,
@@ -185,28 +188,28 @@ fn authorities((setting, path): Trusted<'_>) -> Result<Arc<RootCertStore>, TlsEr
     Ok(Arc::new(roots))
 }
 
-fn client_verifier(trusted: Trusted<'_>, is_optional: bool) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let builder = WebPkiClientVerifier::builder_with_provider(authorities(trusted)?, cryptography());
+fn client_verifier(trusted: CaFile<'_>, is_optional: bool) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let builder = WebPkiClientVerifier::builder_with_provider(root_certificates(trusted)?, crypto_provider());
     let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
-    builder.build().map_err(|source| no_authority(trusted, source))
+    builder.build().map_err(|source| empty_ca_error(trusted, source))
 }
 
-fn server_verifier(trusted: Trusted<'_>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    WebPkiServerVerifier::builder_with_provider(authorities(trusted)?, cryptography())
+fn server_verifier(trusted: CaFile<'_>) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
+    WebPkiServerVerifier::builder_with_provider(root_certificates(trusted)?, crypto_provider())
         .build()
-        .map_err(|source| no_authority(trusted, source))
+        .map_err(|source| empty_ca_error(trusted, source))
 }
 
-fn no_authority((setting, path): Trusted<'_>, source: VerifierBuilderError) -> TlsError {
-    TlsError::NoAuthority { setting, path: path.into(), source }
+fn empty_ca_error((setting, path): CaFile<'_>, source: VerifierBuilderError) -> TlsError {
+    TlsError::EmptyCa { setting, path: path.into(), source }
 }
 
 /// Accepts any certificate from the CA regardless of host name, as Redis does between nodes. A node's address
 /// may change, and the CA only certifies that the holder is a node, not which one.
 #[derive(Debug)]
-struct AnyName(Arc<WebPkiServerVerifier>);
+struct AnyHostNameVerifier(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for AnyName {
+impl ServerCertVerifier for AnyHostNameVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

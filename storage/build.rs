@@ -10,7 +10,8 @@ fn main() {
 fn memtable() {
     const SOURCES: &str = "memtable";
     println!("cargo::rerun-if-changed={SOURCES}");
-    let headers = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys exports its manifest directory");
+    let headers = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")
+        .expect("librocksdb-sys exports its manifest directory");
     let headers = std::path::Path::new(&headers).join("rocksdb");
     let target = std::env::var("CARGO_CFG_TARGET_OS").expect("cargo sets it");
     let system = if target == "macos" { "OS_MACOSX" } else { "OS_LINUX" };

@@ -13,7 +13,7 @@ const SOURCES: &[&str] = &["protocol", "storage", "cluster", "src", "tests", "be
 const CRATES: &[&str] = &["gyre_cluster", "gyre_protocol", "gyre_simulation", "gyre_storage"];
 
 #[test]
-fn links_lead_somewhere() {
+fn links_are_not_broken() {
     let mut broken = Vec::new();
     for page in files(&root(), "md") {
         let text = fs::read_to_string(&page).unwrap();
@@ -27,21 +27,25 @@ fn links_lead_somewhere() {
 }
 
 #[test]
-fn places_in_the_code_are_there() {
-    let mut gone = Vec::new();
+fn referenced_source_paths_exist() {
+    let mut missing = Vec::new();
     for page in files(&root(), "md") {
         let text = fs::read_to_string(&page).unwrap();
-        let is_gone = |place: &&str| {
-            let path = root().join(place);
+        let is_missing = |source_path: &&str| {
+            let path = root().join(source_path);
             !path.exists() && !path.with_extension("rs").exists()
         };
-        gone.extend(places(&text).filter(is_gone).map(|place| format!("{}: {place}", page.display())));
+        missing.extend(
+            source_paths(&text)
+                .filter(is_missing)
+                .map(|source_path| format!("{}: {source_path}", page.display())),
+        );
     }
-    assert!(gone.is_empty(), "\n{}", gone.join("\n"));
+    assert!(missing.is_empty(), "\n{}", missing.join("\n"));
 }
 
 #[test]
-fn metrics_are_exported() {
+fn referenced_metrics_are_exported() {
     let sources: String =
         files(&root().join("src"), "rs").iter().map(|file| fs::read_to_string(file).unwrap()).collect();
     let mut unknown = Vec::new();
@@ -72,22 +76,22 @@ fn links(text: &str) -> impl Iterator<Item = &str> {
 
 /// The heading anchors: lowercase, without punctuation, and with dashes for spaces.
 fn headings(text: &str) -> impl Iterator<Item = String> {
-    let is_kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
+    let is_anchor_char = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
     text.lines().filter(|line| line.starts_with('#')).map(move |line| {
         let title = line.trim_start_matches('#').trim().to_lowercase();
-        title.chars().filter(is_kept).map(|c| if c == ' ' { '-' } else { c }).collect()
+        title.chars().filter(is_anchor_char).map(|c| if c == ' ' { '-' } else { c }).collect()
     })
 }
 
 /// The source paths that appear in backticks. A module path may omit `.rs`.
-fn places(text: &str) -> impl Iterator<Item = &str> {
-    let is_of_a_path = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-');
-    let is_place = move |code: &&str| {
+fn source_paths(text: &str) -> impl Iterator<Item = &str> {
+    let is_path_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-');
+    let is_source_path = move |code: &&str| {
         let is_source =
             SOURCES.iter().any(|dir| code.strip_prefix(dir).is_some_and(|rest| rest.starts_with('/')));
-        is_source && code.chars().all(is_of_a_path)
+        is_source && code.chars().all(is_path_char)
     };
-    text.split('`').skip(1).step_by(2).filter(is_place)
+    text.split('`').skip(1).step_by(2).filter(is_source_path)
 }
 
 /// The metric names in `text`.
@@ -116,7 +120,7 @@ fn root() -> PathBuf {
 }
 
 #[test]
-fn what_is_not_there_is_found() {
+fn missing_references_are_detected() {
     let page = root().join("README.md");
     assert!(exists(&page, "docs/README.md") && exists(&page, "#gyre") && exists(&page, "https://redis.io"));
     assert!(
@@ -127,5 +131,5 @@ fn what_is_not_there_is_found() {
     assert_eq!(headings(text).collect::<Vec<_>>(), ["a-b-c-d"]);
     assert_eq!(metrics(text).collect::<Vec<_>>(), ["gyre_peer_up"]);
     let text = "`src/a.rs`\n```\nsrc/b\n```\n`src/c d`, `srcs/e`, `cluster/f/`";
-    assert_eq!(places(text).collect::<Vec<_>>(), ["src/a.rs", "cluster/f/"]);
+    assert_eq!(source_paths(text).collect::<Vec<_>>(), ["src/a.rs", "cluster/f/"]);
 }

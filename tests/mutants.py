@@ -22,20 +22,20 @@ BUGS = {
         ("a late element ignores the register", "storage/src/elements.rs", "if version <= self.base {", "if false {"),
         ("the filter drops a newest head row", "storage/src/superseded.rs", "bytes()));\n                false", "bytes()));\n true"),
         ("a deletion takes newer elements along", "storage/src/elements.rs", "if self.newest <= base {", "if true {"),
-        ("an old score stays in the order", "storage/src/elements.rs", "by_score.remove(&Scored(former));", ""),
+        ("an old score stays in the order", "storage/src/elements.rs", "by_score.remove(&Scored(previous));", ""),
         ("a summary counts what is void", "storage/src/read/large.rs", "if key.version <= self.base || ", "if "),
-        ("a tombstone is purged without older rows", "storage/src/store/purge.rs", "is_older || doomed", "doomed"),
-        ("the floor of a stream is too high", "storage/src/elements/clearing.rs", "|place| place.at <= reach).collect", "|_| false).collect"),
+        ("a tombstone is purged without older rows", "storage/src/store/purge.rs", "is_older\n                || deleted", "deleted"),
+        ("the floor of a stream is too high", "storage/src/elements/stream_trim.rs", "|id| id.raw <= up_to).collect", "|_| false).collect"),
     ],
-    ("collections", "draft::tests::what stream::tests::each"): [
-        ("a floor covers another actor's elements", "collections/src/draft.rs", " && place.halves().1 == self.around.actor", ""),
+    ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
+        ("a floor covers another actor's elements", "collections/src/write_set.rs", " && id.halves().1 == self.env.actor", ""),
         ("one delivery mark for all ranks", "collections/src/stream/state.rs", "{ self.last.min(seen) }", "{ self.last }"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),
         ("recovery ignores earlier votes", "cluster/src/transaction/paxos.rs", "self.highest_vote.map_or(Decision::Abort, |vote| vote.decision)", "Decision::Abort"),
-        ("digests are not compared", "cluster/src/transaction/intent.rs", " && record.digest() == self.seen", ""),
-        ("a young one waits for an old one", "cluster/src/coordinator/locks.rs", "Waits::Later => others.all(|other| other >= rank)", "Waits::Later => true"),
+        ("digests are not compared", "cluster/src/transaction/intent.rs", " && record.digest() == self.read_digest", ""),
+        ("a young one waits for an old one", "cluster/src/coordinator/locks.rs", "WaitPolicy::LowerPriority => others.all(|other| other >= rank)", "WaitPolicy::LowerPriority => true"),
     ],
 }  # fmt: skip
 

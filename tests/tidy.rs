@@ -7,7 +7,11 @@
 //!   `cluster/`.
 //! - Every file starts with a module doc, has one concern (at most 600 lines), and contains no marker of
 //!   unfinished work.
-#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a violation or a bad checkout fails the test")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a violation or a bad checkout fails the test"
+)]
 
 use std::collections::BTreeSet;
 use std::env;
@@ -91,39 +95,41 @@ const ORDER: &[&[&str]] = &[
     &["accept", "server"],
 ];
 /// Crates whose modules must have no dependency cycles, in any order.
-const WITHOUT_CIRCLES: &[&str] = &["cluster/src", "protocol/src", "src"];
+const ACYCLIC_CRATES: &[&str] = &["cluster/src", "protocol/src", "src"];
 
 #[test]
-fn the_server_is_built_in_one_direction() {
+fn server_modules_follow_the_dependency_order() {
     let row = |module: &str| ORDER.iter().position(|row| row.contains(&module));
-    let mut breaches = Vec::new();
-    for Known { by, module, place } in known_modules("src") {
-        match (row(&by), row(&module)) {
-            (Some(own), Some(known)) if known <= own => {}
-            (Some(_), Some(_)) => breaches.push(format!(
-                "{place}: {by} depends on {module}, which is later in ORDER: move the shared code down, or pass it as a value"
+    let mut violations = Vec::new();
+    for Dependency { dependent, module, location } in module_dependencies("src") {
+        match (row(&dependent), row(&module)) {
+            (Some(own_row), Some(dependency_row)) if dependency_row <= own_row => {}
+            (Some(_), Some(_)) => violations.push(format!(
+                "{location}: {dependent} depends on {module}, which is later in ORDER: move the shared code down, or pass it as a value"
             )),
-            _ => breaches.push(format!("{place}: {by} or {module} is missing from ORDER")),
+            _ => violations.push(format!("{location}: {dependent} or {module} is missing from ORDER")),
         }
     }
-    assert!(breaches.is_empty(), "\n{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
-fn modules_do_not_know_each_other_in_circles() {
-    for source in WITHOUT_CIRCLES {
-        let circle = circles(known_modules(source));
-        let lines: Vec<String> = circle
+fn modules_have_no_dependency_cycles() {
+    for source in ACYCLIC_CRATES {
+        let cycle = cycles(module_dependencies(source));
+        let lines: Vec<String> = cycle
             .iter()
-            .map(|Known { by, module, place }| format!("{place}: {by} depends on {module}"))
+            .map(|Dependency { dependent, module, location }| {
+                format!("{location}: {dependent} depends on {module}")
+            })
             .collect();
-        assert!(circle.is_empty(), "{source} has a dependency cycle:\n{}", lines.join("\n"));
+        assert!(cycle.is_empty(), "{source} has a dependency cycle:\n{}", lines.join("\n"));
     }
 }
 
 #[test]
 fn cores_are_pure() {
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     for file in CORES.iter().flat_map(|core| rust_files(&root().join(core))) {
         let name = relative(&file);
         if SHELLS_IN_CORES.iter().any(|shell| name == *shell || name.starts_with(&format!("{shell}/")))
@@ -132,9 +138,10 @@ fn cores_are_pure() {
             continue;
         }
         let code = without_tests(&without_comments_and_strings(&fs::read_to_string(&file).unwrap()));
-        breaches.extend(impurities(&code).into_iter().map(|(line, what)| format!("{name}:{line}: {what}")));
+        violations
+            .extend(impurities(&code).into_iter().map(|(line, message)| format!("{name}:{line}: {message}")));
     }
-    assert!(breaches.is_empty(), "\n{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
@@ -143,28 +150,30 @@ fn crates_depend_in_one_direction() {
         let manifest = fs::read_to_string(root().join(crate_dir).join("Cargo.toml")).unwrap();
         let dependencies = manifest.split("[dev-dependencies]").next().unwrap();
         for name in *forbidden {
-            let breach = dependencies.lines().position(|line| line.starts_with(name));
+            let violation = dependencies.lines().position(|line| line.starts_with(name));
             assert!(
-                breach.is_none(),
+                violation.is_none(),
                 "{crate_dir}/Cargo.toml:{}: depends on {name}",
-                breach.unwrap_or(0) + 1
+                violation.unwrap_or(0) + 1
             );
         }
     }
 }
 
 #[test]
-fn every_file_is_documented_short_and_finished() {
-    let mut breaches = Vec::new();
+fn every_file_is_documented_short_and_free_of_work_markers() {
+    let mut violations = Vec::new();
     for file in SOURCES.iter().flat_map(|dir| rust_files(&root().join(dir))) {
         let name = relative(&file);
         let text = fs::read_to_string(&file).unwrap();
         let is_allowed = LONG_FILES.iter().any(|(long, _)| *long == name);
-        breaches.extend(
-            shape(&text, is_allowed).into_iter().map(|(line, what)| format!("{name}:{line}: {what}")),
+        violations.extend(
+            file_violations(&text, is_allowed)
+                .into_iter()
+                .map(|(line, message)| format!("{name}:{line}: {message}")),
         );
     }
-    assert!(breaches.is_empty(), "\n{}", breaches.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
@@ -180,14 +189,14 @@ fn exceptions_are_still_needed() {
 
 /// A dependency of one top-level module on another, with its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Known {
-    by: String,
+struct Dependency {
+    dependent: String,
     module: String,
-    place: String,
+    location: String,
 }
 
 /// The dependencies between the modules under `source`. Tests are exempt.
-fn known_modules(source: &str) -> Vec<Known> {
+fn module_dependencies(source: &str) -> Vec<Dependency> {
     let files: Vec<PathBuf> =
         rust_files(&root().join(source)).into_iter().filter(|file| !is_test_file(file)).collect();
     let module_of = |file: &Path| {
@@ -197,10 +206,14 @@ fn known_modules(source: &str) -> Vec<Known> {
     let modules: BTreeSet<String> = files.iter().map(|file| module_of(file)).collect();
     let mut all = Vec::new();
     for file in files.iter().filter(|file| !file.ends_with("lib.rs") && !file.ends_with("main.rs")) {
-        let (by, code) = (module_of(file), fs::read_to_string(file).unwrap());
-        for (line, module) in named_in_crate(&without_tests(&without_comments_and_strings(&code))) {
-            if module != by && modules.contains(&module) {
-                all.push(Known { by: by.clone(), module, place: format!("{}:{line}", relative(file)) });
+        let (dependent, code) = (module_of(file), fs::read_to_string(file).unwrap());
+        for (line, module) in crate_references(&without_tests(&without_comments_and_strings(&code))) {
+            if module != dependent && modules.contains(&module) {
+                all.push(Dependency {
+                    dependent: dependent.clone(),
+                    module,
+                    location: format!("{}:{line}", relative(file)),
+                });
             }
         }
     }
@@ -208,10 +221,10 @@ fn known_modules(source: &str) -> Vec<Known> {
 }
 
 /// The names that `code` references as `crate::name`, with their line numbers.
-fn named_in_crate(code: &str) -> Vec<(usize, String)> {
+fn crate_references(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (line, text) in code.lines().enumerate() {
-        for path in words(text).windows(3) {
+        for path in tokens(text).windows(3) {
             if let [start, separator, name] = path
                 && start == "crate"
                 && separator == "::"
@@ -225,13 +238,14 @@ fn named_in_crate(code: &str) -> Vec<(usize, String)> {
 
 /// The dependencies that lead into a cycle: those that remain after repeatedly removing modules without
 /// dependencies.
-fn circles(mut known: Vec<Known>) -> Vec<Known> {
+fn cycles(mut dependency: Vec<Dependency>) -> Vec<Dependency> {
     loop {
-        let before = known.len();
-        let knowing: BTreeSet<String> = known.iter().map(|known| known.by.clone()).collect();
-        known.retain(|known| knowing.contains(&known.module));
-        if known.len() == before {
-            return known;
+        let before = dependency.len();
+        let dependents: BTreeSet<String> =
+            dependency.iter().map(|dependency| dependency.dependent.clone()).collect();
+        dependency.retain(|dependency| dependents.contains(&dependency.module));
+        if dependency.len() == before {
+            return dependency;
         }
     }
 }
@@ -241,14 +255,14 @@ fn circles(mut known: Vec<Known>) -> Vec<Known> {
 fn impurities(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     for (line, text) in code.lines().enumerate() {
-        let words = words(text);
-        for (at, word) in words.iter().enumerate() {
-            let is_path = words.get(at + 1).is_some_and(|next| next == "::");
-            let of_std = at >= 2 && words[at - 1] == "::" && words[at - 2] == "std";
-            let name = FORBIDDEN_NAMES.iter().find(|(name, _)| name == word);
-            let module = FORBIDDEN_MODULES.iter().find(|(name, _)| name == word && (is_path || of_std));
-            if let Some((name, why)) = name.or(module) {
-                found.push((line + 1, format!("{name}: {why}")));
+        let tokens = tokens(text);
+        for (at, token) in tokens.iter().enumerate() {
+            let is_path = tokens.get(at + 1).is_some_and(|next| next == "::");
+            let is_in_std = at >= 2 && tokens[at - 1] == "::" && tokens[at - 2] == "std";
+            let name = FORBIDDEN_NAMES.iter().find(|(name, _)| name == token);
+            let module = FORBIDDEN_MODULES.iter().find(|(name, _)| name == token && (is_path || is_in_std));
+            if let Some((name, reason)) = name.or(module) {
+                found.push((line + 1, format!("{name}: {reason}")));
             }
         }
     }
@@ -256,7 +270,7 @@ fn impurities(code: &str) -> Vec<(usize, String)> {
 }
 
 /// Violations of the file rules, as line number and message.
-fn shape(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
+fn file_violations(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     if !text.starts_with("//!") {
         found.push((1, "no module doc (//!) at the top".to_string()));
@@ -269,16 +283,16 @@ fn shape(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     let unfinished =
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("todo", "!(")];
     for (line, text) in text.lines().enumerate() {
-        if let Some(word) = unfinished.iter().find(|word| text.contains(**word)) {
-            found.push((line + 1, format!("{word}: finish the work, or file an issue")));
+        if let Some(token) = unfinished.iter().find(|token| text.contains(**token)) {
+            found.push((line + 1, format!("{token}: finish the work, or file an issue")));
         }
     }
     found
 }
 
 /// Identifiers and `::` of a line, in order.
-fn words(line: &str) -> Vec<String> {
-    let mut words: Vec<String> = Vec::new();
+fn tokens(line: &str) -> Vec<String> {
+    let mut tokens: Vec<String> = Vec::new();
     let mut rest = line;
     while let Some(first) = rest.chars().next() {
         let length = if first.is_alphanumeric() || first == '_' {
@@ -289,10 +303,10 @@ fn words(line: &str) -> Vec<String> {
             rest = &rest[first.len_utf8()..];
             continue;
         };
-        words.push(rest[..length].to_string());
+        tokens.push(rest[..length].to_string());
         rest = &rest[length..];
     }
-    words
+    tokens
 }
 
 /// `text` with all comments and the contents of all literals blanked. Line numbers are preserved.
@@ -442,7 +456,7 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-mod the_rules_themselves {
+mod rule_tests {
     //! Tests that each rule detects violations, so that a clean result is meaningful.
     use super::*;
 
@@ -452,7 +466,7 @@ mod the_rules_themselves {
     }
 
     #[test]
-    fn impure_names_are_found_where_they_stand() {
+    fn forbidden_names_are_reported_with_their_line() {
         assert_eq!(lines_found("use std::time::{Duration, Instant};\n"), [1]);
         assert_eq!(lines_found("fn f() {\n    let now = SystemTime::now();\n}\n"), [2]);
         assert_eq!(lines_found("use std::thread;\n\nfn f() { thread::spawn(g); }"), [1, 3]);
@@ -464,22 +478,25 @@ mod the_rules_themselves {
     }
 
     #[test]
-    fn what_a_module_names_is_found_in_imports_and_paths() {
+    fn dependencies_are_found_in_imports_and_paths() {
         let code = "use crate::ring::Ring;\nuse super::x::Y;\nfn f(a: crate::node::NodeId) {}\n";
-        assert_eq!(named_in_crate(code), [(1, "ring".to_string()), (3, "node".to_string())]);
+        assert_eq!(crate_references(code), [(1, "ring".to_string()), (3, "node".to_string())]);
     }
 
     #[test]
-    fn circles_are_what_remains() {
-        let known =
-            |by: &str, module: &str| Known { by: by.into(), module: module.into(), place: String::new() };
-        assert!(circles(vec![known("a", "b"), known("b", "c"), known("a", "c")]).is_empty());
-        let circle = [known("a", "b"), known("b", "a")];
-        assert_eq!(circles([&circle[..], &[known("b", "c")]].concat()), circle);
+    fn only_dependency_cycles_are_reported() {
+        let dependency = |dependent: &str, module: &str| Dependency {
+            dependent: dependent.into(),
+            module: module.into(),
+            location: String::new(),
+        };
+        assert!(cycles(vec![dependency("a", "b"), dependency("b", "c"), dependency("a", "c")]).is_empty());
+        let cycle = [dependency("a", "b"), dependency("b", "a")];
+        assert_eq!(cycles([&cycle[..], &[dependency("b", "c")]].concat()), cycle);
     }
 
     #[test]
-    fn words_in_comments_strings_and_longer_names_are_no_breach() {
+    fn comments_strings_and_longer_names_are_not_violations() {
         assert!(
             lines_found("// tokio\n/* Instant::now() */ let random_tokio = \"tokio \\\" rand::random\";")
                 .is_empty()
@@ -495,7 +512,7 @@ mod the_rules_themselves {
     }
 
     #[test]
-    fn tests_are_exempt_and_what_follows_them_is_not() {
+    fn tests_are_exempt_but_the_code_after_them_is_not() {
         let code =
             "#[cfg(test)]\nmod tests {\n    use std::thread;\n    fn f() { if x {} }\n}\nuse std::thread;\n";
         assert_eq!(lines_found(code), [6]);
@@ -503,17 +520,20 @@ mod the_rules_themselves {
     }
 
     #[test]
-    fn test_modules_in_files_of_their_own_are_known() {
+    fn test_modules_in_separate_files_are_recognized() {
         assert!(is_test_file(&root().join("cluster/src/ring/tests.rs")));
         assert!(!is_test_file(&root().join("cluster/src/ring.rs")));
     }
 
     #[test]
-    fn bad_shapes_are_found() {
-        assert_eq!(shape("fn f() {}\n", false), [(1, "no module doc (//!) at the top".to_string())]);
+    fn file_rule_violations_are_found() {
+        assert_eq!(
+            file_violations("fn f() {}\n", false),
+            [(1, "no module doc (//!) at the top".to_string())]
+        );
         let long = format!("//! Doc.\n{}", "x\n".repeat(LINES_MAX));
-        assert_eq!(shape(&long, false)[0].0, LINES_MAX + 1);
-        assert!(shape(&long, true).is_empty());
-        assert_eq!(shape(concat!("//! Doc.\n// TO", "DO later\n"), false)[0].0, 2);
+        assert_eq!(file_violations(&long, false)[0].0, LINES_MAX + 1);
+        assert!(file_violations(&long, true).is_empty());
+        assert_eq!(file_violations(concat!("//! Doc.\n// TO", "DO later\n"), false)[0].0, 2);
     }
 }

@@ -47,11 +47,11 @@ struct Plan {
 
 impl Plan {
     fn of(nodes: usize) -> Plan {
-        let every = &[1, 5, 20];
+        let all_rates = &[1, 5, 20];
         let (worlds, losses, loss_s): (u64, &[u64], u64) = match nodes {
-            0..=20 => (50, every, 3_600),
-            21..=200 => (20, every, 3_600),
-            201..=2_000 => (1, every, 600),
+            0..=20 => (50, all_rates, 3_600),
+            21..=200 => (20, all_rates, 3_600),
+            201..=2_000 => (1, all_rates, 600),
             _ => (1, &[20], 30),
         };
         let is_large = nodes > 2_000;
@@ -90,12 +90,13 @@ fn main() {
     };
     let parts: Vec<String> = args.collect();
     let has = |part: &str| {
-        parts.iter().any(|asked| asked.split(':').next() == Some(part))
+        parts.iter().any(|given| given.split(':').next() == Some(part))
             || (parts.is_empty() && part != "threshold")
     };
     let (mut plan, started) = (Plan::of(nodes), Instant::now());
-    let longer = parts.iter().find_map(|part| part.strip_prefix("loss:")?.split_once(':'));
-    if let Some((percent, seconds)) = longer.and_then(|(p, s)| Some((p.parse().ok()?, s.parse().ok()?))) {
+    let custom_loss = parts.iter().find_map(|part| part.strip_prefix("loss:")?.split_once(':'));
+    if let Some((percent, seconds)) = custom_loss.and_then(|(p, s)| Some((p.parse().ok()?, s.parse().ok()?)))
+    {
         (plan.losses, plan.loss_s) = (vec![percent], seconds);
     }
     println!("{nodes} nodes, seeds 1..={}", plan.worlds);
@@ -126,7 +127,7 @@ fn loss(plan: &Plan, world: &mut World) {
         world.run_for(plan.loss_s * 1_000);
         let real_s = started.elapsed().as_secs_f64();
         let sent = world.take_sent_bytes();
-        let (sum, most) = (sent.iter().sum::<u64>(), sent.iter().max().copied().unwrap_or(0));
+        let (sum, busiest) = (sent.iter().sum::<u64>(), sent.iter().max().copied().unwrap_or(0));
         let per_s = |bytes: u64| bytes / plan.loss_s;
         let downs = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
         println!(
@@ -134,7 +135,7 @@ fn loss(plan: &Plan, world: &mut World) {
              longest message {}; {:.1} us of CPU per node and second",
             plan.loss_s,
             per_s(sum / plan.nodes as u64),
-            per_s(most),
+            per_s(busiest),
             world.longest_message,
             real_s * 1e6 / (plan.loss_s as f64 * plan.nodes as f64),
         );
@@ -155,40 +156,40 @@ fn phis(world: &World) -> Vec<f64> {
 
 /// Measures the gossip rounds needed for a change to reach all nodes, without message loss.
 fn spread(plan: &Plan, first: &mut World) {
-    let (mut halves, mut lasts) = (Vec::new(), Vec::new());
+    let (mut to_half, mut to_all) = (Vec::new(), Vec::new());
     plan.each(first, |world| {
         for _ in 0..plan.changes {
-            world.run_off_beat();
-            let node = world.any();
+            world.run_for_random_offset();
+            let node = world.random_node();
             let change = world.change(node);
             world.run_for(plan.change_s * 1_000);
             let spread = world.spread_us(change).expect("the change has reached all nodes");
-            halves.push(spread[spread.len() / 2] as f64 / 1e6);
-            lasts.push(spread[spread.len() - 1] as f64 / 1e6);
+            to_half.push(spread[spread.len() / 2] as f64 / 1e6);
+            to_all.push(spread[spread.len() - 1] as f64 / 1e6);
         }
     });
-    println!("rounds until a change reaches half of the nodes: {}", quantiles(halves));
-    println!("rounds until a change reaches all nodes: {}", quantiles(lasts));
+    println!("rounds until a change reaches half of the nodes: {}", quantiles(to_half));
+    println!("rounds until a change reaches all nodes: {}", quantiles(to_all));
 }
 
 /// Measures the seconds until all nodes have detected a crash, without message loss.
 fn crashes(plan: &Plan, first: &mut World) {
-    let (mut noticed, mut missed) = (Vec::new(), 0);
+    let (mut detected, mut missed) = (Vec::new(), 0);
     plan.each(first, |world| {
-        let (times, unseen) = crash(plan, world);
-        noticed.extend(times);
-        missed += unseen;
+        let (times, undetected) = crash(plan, world);
+        detected.extend(times);
+        missed += undetected;
     });
-    println!("seconds to detect a crash, per observer: {}; {missed} undetected", quantiles(noticed));
+    println!("seconds to detect a crash, per observer: {}; {missed} undetected", quantiles(detected));
 }
 
 /// Crashes some nodes. Returns the detection time in seconds for each pair of survivor and crashed node, and
 /// the number of pairs with no detection.
 fn crash(plan: &Plan, world: &mut World) -> (Vec<f64>, usize) {
-    world.run_off_beat();
+    world.run_for_random_offset();
     let mut dead = Vec::new();
     while dead.len() < plan.crashes {
-        let node = world.any();
+        let node = world.random_node();
         if !dead.contains(&node) {
             world.crash(node);
             dead.push(node);
@@ -220,8 +221,8 @@ fn thresholds(plan: &Plan) {
         let mut times = Vec::new();
         for seed in 1..=plan.worlds {
             let mut world = plan.warm(seed, settings);
-            world.run_off_beat();
-            let (crashed_us, dead) = (world.now_us(), world.any());
+            world.run_for_random_offset();
+            let (crashed_us, dead) = (world.now_us(), world.random_node());
             world.crash(dead);
             world.verdicts.clear();
             world.run_for(plan.crash_s * 1_000);

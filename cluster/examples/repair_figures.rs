@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gyre_cluster::node::NodeId;
-use gyre_cluster::repair::{Effect, Repair, RepairConfig, Verified, Work, WorkId};
+use gyre_cluster::repair::{Repair, RepairConfig, RepairEffect, RepairWork, VerifiedTimes, WorkId};
 use gyre_cluster::ring::{Ring, RingMember};
 use gyre_cluster::time::MonoMicros;
 use gyre_storage::tree::PrefixRange;
@@ -40,7 +40,7 @@ struct Node {
     store: Store,
     core: Repair,
     inbox: VecDeque<Vec<u8>>,
-    works: VecDeque<(WorkId, Work)>,
+    pending_work: VecDeque<(WorkId, RepairWork)>,
 }
 
 /// Cost of one anti-entropy session.
@@ -49,7 +49,7 @@ struct Cost {
     messages: u64,
     rows: u64,
     keys_listed: u64,
-    took: Duration,
+    elapsed: Duration,
 }
 
 struct Pair {
@@ -70,8 +70,8 @@ impl Pair {
                 rate: 1_000_000,
                 ..RepairConfig::new(NodeId(id), id, id)
             };
-            let core = Repair::new(config, Arc::clone(&ring), Verified::default(), MonoMicros(0));
-            Node { store: Store::in_memory(), core, inbox: VecDeque::new(), works: VecDeque::new() }
+            let core = Repair::new(config, Arc::clone(&ring), VerifiedTimes::default(), MonoMicros(0));
+            Node { store: Store::in_memory(), core, inbox: VecDeque::new(), pending_work: VecDeque::new() }
         };
         let mut pair = Pair { nodes: [node(1), node(2)], clock: 1 << 32, now: MonoMicros(0), key };
         for id in [0, 1] {
@@ -97,18 +97,18 @@ impl Pair {
         store.sync().unwrap();
     }
 
-    fn sums(&self) -> [u64; 2] {
-        [0, 1].map(|id| self.nodes[id].store.tree_sums(&[PrefixRange::ALL]).unwrap()[0].sum)
+    fn digests(&self) -> [u64; 2] {
+        [0, 1].map(|id| self.nodes[id].store.range_digests(&[PrefixRange::ALL]).unwrap()[0].sum)
     }
 
     /// Runs an anti-entropy session over `slots` and returns its cost.
-    fn exchange(&mut self, slots: &SlotSet) -> Cost {
+    fn run_session(&mut self, slots: &SlotSet) -> Cost {
         let started = Instant::now();
-        let mut cost = Cost { bytes: 0, messages: 0, rows: 0, keys_listed: 0, took: Duration::ZERO };
-        let driver = usize::from(!self.nodes[0].core.status(self.now).pairs[0].drives);
-        self.nodes[driver].core.request(slots);
-        let mut is_over = false;
-        while !is_over {
+        let mut cost = Cost { bytes: 0, messages: 0, rows: 0, keys_listed: 0, elapsed: Duration::ZERO };
+        let initiator = usize::from(!self.nodes[0].core.status(self.now).pairs[0].is_initiator);
+        self.nodes[initiator].core.request(slots);
+        let mut is_done = false;
+        while !is_done {
             self.now = self.now + Duration::from_millis(1);
             for id in [0, 1] {
                 let mut effects = Vec::new();
@@ -118,31 +118,33 @@ impl Pair {
                 while let Some(bytes) = node.inbox.pop_front() {
                     node.core.receive(now, clock, NodeId(2 - id as u64), &bytes, &mut effects).unwrap();
                 }
-                while let Some((ticket, work)) = node.works.pop_front() {
-                    let answer = work.run(&node.store).unwrap();
-                    node.core.worked(now, clock, ticket, Some(answer), &mut effects);
+                while let Some((work_id, work)) = node.pending_work.pop_front() {
+                    let output = work.run(&node.store).unwrap();
+                    node.core.on_work_done(now, clock, work_id, Some(output), &mut effects);
                 }
                 for effect in effects {
                     match effect {
-                        Effect::Send { bytes, .. } => {
+                        RepairEffect::Send { bytes, .. } => {
                             cost.bytes += bytes.len() as u64 + FRAME_BYTES;
                             cost.messages += 1;
                             self.nodes[1 - id].inbox.push_back(bytes);
                         }
-                        Effect::Work { ticket, work } => self.nodes[id].works.push_back((ticket, work)),
-                        Effect::Ended { moved, trouble, .. } => {
-                            assert_eq!(trouble, None);
-                            cost.rows += moved.rows_pulled + moved.rows_pushed;
-                            cost.keys_listed += moved.keys_listed;
-                            is_over = true;
+                        RepairEffect::Work { work_id, work } => {
+                            self.nodes[id].pending_work.push_back((work_id, work));
                         }
-                        Effect::Save(_) => self.nodes[id].core.saved(true),
+                        RepairEffect::SessionEnded { stats, error, .. } => {
+                            assert_eq!(error, None);
+                            cost.rows += stats.rows_pulled + stats.rows_pushed;
+                            cost.keys_listed += stats.keys_listed;
+                            is_done = true;
+                        }
+                        RepairEffect::Save(_) => self.nodes[id].core.on_saved(true),
                         _ => {}
                     }
                 }
             }
         }
-        cost.took = started.elapsed();
+        cost.elapsed = started.elapsed();
         cost
     }
 }
@@ -204,7 +206,7 @@ fn model(keys: f64, differ: f64, Shape { portions, mut in_range }: Shape) -> f64
     bytes + differ * (7.0 + 8.0 + record + 1.0)
 }
 
-fn show(bytes: f64) -> String {
+fn format_bytes(bytes: f64) -> String {
     match bytes {
         b if b < 10e3 => format!("{b:.0} B"),
         b if b < 10e6 => format!("{:.1} kB", b / 1e3),
@@ -227,15 +229,15 @@ fn main() {
     for share in [0.0, 1e-5, 1e-3, 0.1] {
         let (keys, differ) = (1e9, 1e9 * share);
         let bytes = model(keys, differ, shape(keys));
-        let each = if differ == 0.0 { "-".into() } else { show(bytes / differ) };
-        println!("| {differ} | {} | {each} |", show(bytes));
+        let each = if differ == 0.0 { "-".into() } else { format_bytes(bytes / differ) };
+        println!("| {differ} | {} | {each} |", format_bytes(bytes));
     }
 }
 
 fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape) {
     let mut pair = Pair::new(keys, key);
     let started = Instant::now();
-    assert_eq!(pair.sums()[0], pair.sums()[1]);
+    assert_eq!(pair.digests()[0], pair.digests()[1]);
     println!("hashing took {:.1} s for both nodes", started.elapsed().as_secs_f64());
     println!(
         "| differing keys of {keys} | bytes | messages | keys listed | rows sent | rows per differing key | model | s |"
@@ -249,8 +251,8 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape)
             let numbers = (0..differ).filter(|number| number % 2 == node).map(|number| number * stride);
             pair.put(node as usize, numbers, 10 + round as u64);
         }
-        let cost = pair.exchange(slots);
-        assert_eq!(pair.sums()[0], pair.sums()[1]);
+        let cost = pair.run_session(slots);
+        assert_eq!(pair.digests()[0], pair.digests()[1]);
         if shape.portions == 0.0 {
             shape.portions = (cost.messages / 3) as f64;
         }
@@ -259,13 +261,13 @@ fn measure(keys: u64, key: fn(u64) -> String, slots: &SlotSet, mut shape: Shape)
         println!(
             "| {differ} ({} %) | {} | {} | {} | {} | {ratio} | {} ({:+.0} %) | {:.1} |",
             per_million as f64 / 1e4,
-            show(cost.bytes as f64),
+            format_bytes(cost.bytes as f64),
             cost.messages,
             cost.keys_listed,
             cost.rows,
-            show(model),
+            format_bytes(model),
             (model / cost.bytes as f64 - 1.0) * 100.0,
-            cost.took.as_secs_f64()
+            cost.elapsed.as_secs_f64()
         );
         let error = model / cost.bytes as f64 - 1.0;
         assert!(differ < 1_000 || error.abs() <= MODEL_ERROR_MAX, "the model is off by {error}");

@@ -43,6 +43,7 @@ impl Actor {
 /// A sibling cell counts even if another cell supersedes it, because its actor's next row is still computed from it.
 #[must_use]
 pub fn has_own_cell(record: &Record, is_own: impl Fn(u64) -> bool) -> bool {
-    let counts = record.counters().any(|cell| is_own(cell.actor) && cell.base >= record.base());
-    counts || record.has_siblings() && record.sibling_state().set.seen().iter().any(|dot| is_own(dot.actor))
+    let has_counter = record.counters().any(|cell| is_own(cell.actor) && cell.base >= record.base());
+    has_counter
+        || record.has_siblings() && record.sibling_state().set.seen().iter().any(|dot| is_own(dot.actor))
 }

@@ -44,10 +44,10 @@ pub struct ClockDrift {
 pub struct HybridClock {
     last: AtomicU64,
     drift_ms_max: u64,
-    /// The HLC value that a majority of members has reached, in milliseconds. See [`HybridClock::follow`].
+    /// The HLC value that a majority of members has reached, in milliseconds. See [`HybridClock::set_majority_hlc`].
     majority_ms: AtomicU64,
     /// Whether the node has a trusted time from which to generate timestamps.
-    is_settled: AtomicBool,
+    is_trusted: AtomicBool,
     /// The cluster time minus the monotonic clock, in microseconds.
     offset_us: AtomicI64,
 }
@@ -65,7 +65,7 @@ impl HybridClock {
             last: AtomicU64::new(0),
             drift_ms_max,
             majority_ms: AtomicU64::new(0),
-            is_settled: AtomicBool::new(true),
+            is_trusted: AtomicBool::new(true),
             offset_us: AtomicI64::new(0),
         }
     }
@@ -83,7 +83,7 @@ impl HybridClock {
     /// The reply to a peer's clock probe at `mono`. `wall_us` is the system's wall clock, in microseconds
     /// since the Unix epoch.
     pub fn reading(&self, mono: MonoMicros, wall_us: u64) -> ClockReading {
-        ClockReading { wall_us, time_us: self.is_settled().then(|| self.time_us(mono)) }
+        ClockReading { wall_us, time_us: self.is_trusted().then(|| self.time_us(mono)) }
     }
 
     fn time_us(&self, mono: MonoMicros) -> u64 {
@@ -96,27 +96,27 @@ impl HybridClock {
     }
 
     /// Whether the wall clock is trusted for timestamps. A coordinator starts no operation until it is. True
-    /// unless changed by [`HybridClock::set_settled`].
-    pub fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::Relaxed)
+    /// unless changed by [`HybridClock::set_trusted`].
+    pub fn is_trusted(&self) -> bool {
+        self.is_trusted.load(Ordering::Relaxed)
     }
 
     /// Sets whether the wall clock is trusted.
-    pub fn set_settled(&self, is_settled: bool) {
-        self.is_settled.store(is_settled, Ordering::Relaxed);
+    pub fn set_trusted(&self, is_trusted: bool) {
+        self.is_trusted.store(is_trusted, Ordering::Relaxed);
     }
 
     /// Measures drift from `majority` when that is ahead of the wall clock.
     ///
     /// If a majority's HLCs are that far ahead, a majority's wall clocks were wrong at some point, and the
     /// cluster cannot work if those members are rejected.
-    pub fn follow(&self, majority: Hlc) {
+    pub fn set_majority_hlc(&self, majority: Hlc) {
         self.majority_ms.store(majority.millis(), Ordering::Relaxed);
     }
 
     /// Generates a timestamp for an event at `wall`. It is greater than every timestamp previously generated
     /// or observed on any thread, and never behind `wall`. The clock must be
-    /// [trusted](HybridClock::is_settled).
+    /// [trusted](HybridClock::is_trusted).
     ///
     /// # Panics
     /// In the year 10889, when 48 bits of milliseconds are exhausted: a timestamp must never repeat.
@@ -130,22 +130,24 @@ impl HybridClock {
     /// Timestamps from two nodes thus have the order of their events, unless the events are closer together
     /// than the clock skew.
     pub fn stamp_at(&self, now: Now) -> Hlc {
-        const COUNTS_A_MICRO: u64 = (1 << 16) / 1_000;
+        const COUNTS_PER_MICROSECOND: u64 = (1 << 16) / 1_000;
         let (time_us, start) = (self.time_us(now.mono), Hlc::from_millis(now.wall.0));
-        let is_of_this = time_us / 1_000 == now.wall.0;
-        self.stamp_from(Hlc(start.0 + if is_of_this { time_us % 1_000 * COUNTS_A_MICRO } else { 0 }))
+        let is_from_this_clock = time_us / 1_000 == now.wall.0;
+        self.stamp_from(Hlc(
+            start.0 + if is_from_this_clock { time_us % 1_000 * COUNTS_PER_MICROSECOND } else { 0 }
+        ))
     }
 
-    fn stamp_from(&self, floor: Hlc) -> Hlc {
-        debug_assert!(self.is_settled(), "timestamp requested before the wall clock is trusted");
-        self.advance(floor)
+    fn stamp_from(&self, minimum: Hlc) -> Hlc {
+        debug_assert!(self.is_trusted(), "timestamp requested before the wall clock is trusted");
+        self.advance(minimum)
     }
 
-    fn advance(&self, Hlc(floor): Hlc) -> Hlc {
+    fn advance(&self, Hlc(minimum): Hlc) -> Hlc {
         let mut last = self.last.load(Ordering::Acquire);
         loop {
             assert!(last < u64::MAX, "the hybrid clock is exhausted: 48 bits of milliseconds are used up");
-            let next = floor.max(last + 1);
+            let next = minimum.max(last + 1);
             match self.last.compare_exchange_weak(last, next, Ordering::AcqRel, Ordering::Acquire) {
                 Ok(_) => return Hlc(next),
                 Err(current) => last = current,
@@ -192,7 +194,7 @@ impl HybridClock {
     /// This is an ordinary timestamp if the wall clock is trusted. Otherwise it ignores `wall` and is the
     /// clock's next value.
     pub fn mark(&self, wall: UnixMillis) -> Hlc {
-        self.advance(if self.is_settled() { Hlc::from_millis(wall.0) } else { Hlc::ZERO })
+        self.advance(if self.is_trusted() { Hlc::from_millis(wall.0) } else { Hlc::ZERO })
     }
 
     /// The latest timestamp generated or observed, without advancing the clock. Outgoing messages carry it.
@@ -225,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_follow_the_wall_clock_and_count_within_a_millisecond() {
+    fn timestamps_follow_the_wall_clock_and_count_within_a_millisecond() {
         let clock = HybridClock::default();
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc(7 << 16));
         assert_eq!(clock.stamp(UnixMillis(7)), Hlc((7 << 16) + 1));
@@ -235,13 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn the_time_runs_with_the_monotonic_clock_and_peers_hear_it_once_there_is_one() {
+    fn cluster_time_follows_the_monotonic_clock_and_is_reported_only_when_trusted() {
         let (clock, mono) = (HybridClock::default(), MonoMicros(2_000));
         clock.set_offset(5_000_000);
         assert_eq!(clock.at(mono), Now { mono, wall: UnixMillis(5_002) });
         assert_eq!(clock.stamp_at(clock.at(MonoMicros(2_750))), Hlc((5_002 << 16) + 750 * 65));
         assert_eq!(clock.reading(mono, 7), ClockReading { wall_us: 7, time_us: Some(5_002_000) });
-        clock.set_settled(false);
+        clock.set_trusted(false);
         assert_eq!(clock.reading(mono, 7).time_us, None);
     }
 
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_too_far_ahead_is_refused_and_moves_nothing() {
+    fn a_timestamp_too_far_ahead_is_rejected_without_advancing_the_clock() {
         let clock = HybridClock::new(500);
         clock.stamp(UnixMillis(1_000));
         let before = clock.now();
@@ -267,31 +269,35 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_is_as_far_ahead_as_most_members_or_as_this_one() {
+    fn drift_is_measured_from_the_majority_hlc_and_past_timestamps_are_accepted() {
         let (clock, wall) = (HybridClock::new(500), UnixMillis(1_000));
-        clock.follow(Hlc::from_millis(9_000));
+        clock.set_majority_hlc(Hlc::from_millis(9_000));
         assert!(clock.observe(Hlc::from_millis(9_501), wall).is_err());
         assert_eq!(clock.observe(Hlc::from_millis(9_500), wall), Ok(()));
-        clock.follow(Hlc::ZERO);
+        clock.set_majority_hlc(Hlc::ZERO);
         assert!(clock.observe(Hlc::from_millis(9_501), wall).is_err());
-        assert_eq!(clock.observe(Hlc::from_millis(9_400), wall), Ok(()), "a past timestamp does not advance the clock");
+        assert_eq!(
+            clock.observe(Hlc::from_millis(9_400), wall),
+            Ok(()),
+            "a past timestamp does not advance the clock"
+        );
         assert_eq!(clock.now(), Hlc::from_millis(9_500));
     }
 
     #[test]
-    fn a_clock_that_is_not_settled_is_not_moved_by_its_wall_clock() {
+    fn an_untrusted_wall_clock_does_not_advance_the_hlc() {
         let (clock, hour) = (HybridClock::default(), UnixMillis(3_600_000));
         clock.raise_to(Hlc::from_millis(1_000));
-        clock.set_settled(false);
+        clock.set_trusted(false);
         assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 1));
         assert_eq!(clock.mark(hour), Hlc((1_000 << 16) + 2), "successive marks differ");
-        clock.set_settled(true);
+        clock.set_trusted(true);
         assert_eq!(clock.mark(UnixMillis(2_000)), Hlc::from_millis(2_000));
         assert!(clock.stamp(UnixMillis(2_000)) > Hlc::from_millis(2_000));
     }
 
     #[test]
-    fn a_wall_clock_set_back_never_repeats_a_stamp() {
+    fn timestamps_do_not_regress_when_the_wall_clock_is_set_back() {
         let clock = HybridClock::default();
         clock.raise_to(Hlc::from_millis(9_000));
         assert!(clock.stamp(UnixMillis(10)) > Hlc::from_millis(9_000));
@@ -299,11 +305,11 @@ mod tests {
     }
 
     #[test]
-    fn threads_never_share_a_stamp() {
+    fn timestamps_are_unique_across_threads() {
         const THREADS: u64 = 4;
         const STAMPS: u64 = 5_000;
         let clock = HybridClock::default();
-        let drawn: Vec<Vec<Hlc>> = thread::scope(|scope| {
+        let generated: Vec<Vec<Hlc>> = thread::scope(|scope| {
             let workers: Vec<_> = (0..THREADS)
                 .map(|t| {
                     let clock = &clock;
@@ -314,10 +320,10 @@ mod tests {
                 .collect();
             workers.into_iter().map(|worker| worker.join().unwrap()).collect()
         });
-        for own in &drawn {
+        for own in &generated {
             assert!(own.is_sorted_by(|a, b| a < b));
         }
-        let distinct: BTreeSet<Hlc> = drawn.into_iter().flatten().collect();
+        let distinct: BTreeSet<Hlc> = generated.into_iter().flatten().collect();
         assert_eq!(distinct.len() as u64, THREADS * STAMPS);
     }
 
@@ -339,7 +345,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_stamp_exceeds_all_that_happened_before(steps in proptest::collection::vec(step(), 1..60)) {
+        fn a_timestamp_exceeds_all_earlier_ones(steps in proptest::collection::vec(step(), 1..60)) {
             let clock = HybridClock::new(500);
             let mut greatest = None;
             for step in steps {
@@ -351,9 +357,9 @@ mod tests {
                     }
                     Step::Observe { remote, wall } => {
                         let is_passed = Some(Hlc(remote)) <= greatest;
-                        let taken = clock.observe(Hlc(remote), UnixMillis(wall)).is_ok();
-                        prop_assert_eq!(taken, is_passed || Hlc(remote).millis() <= wall + 500);
-                        greatest = if taken { greatest.max(Some(Hlc(remote))) } else { greatest };
+                        let is_accepted = clock.observe(Hlc(remote), UnixMillis(wall)).is_ok();
+                        prop_assert_eq!(is_accepted, is_passed || Hlc(remote).millis() <= wall + 500);
+                        greatest = if is_accepted { greatest.max(Some(Hlc(remote))) } else { greatest };
                     }
                     Step::Raise { mark } => {
                         clock.raise_to(Hlc(mark));

@@ -21,7 +21,7 @@ use std::borrow::Cow;
 use gyre_storage::Hlc;
 
 /// Size of a frame header.
-pub const FRAME_HEAD_BYTES: usize = 14;
+pub const FRAME_HEADER_BYTES: usize = 14;
 /// Maximum payload size of one frame. Larger messages are split into chunks.
 pub const FRAME_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of one message. No client request is larger.
@@ -29,17 +29,17 @@ pub const MESSAGE_BYTES_MAX: usize = u32::MAX as usize;
 /// Maximum number of open chunked messages per link and direction.
 pub const CHUNK_STREAMS_MAX: usize = 4;
 /// Maximum total size of the open chunked messages, excluding the largest, per link and direction.
-pub const BESIDE_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub const CONCURRENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// Once `1 / ARRIVED_PART` of a chunked message has arrived, its full size is allocated. A later reallocation
 /// would briefly hold two copies.
-const ARRIVED_PART: usize = 8;
+const PREALLOCATE_DIVISOR: usize = 8;
 
 const CHUNK: u8 = 1;
 const FIRST: u8 = 2;
 const LAST: u8 = 4;
 /// Size of the `stream` and `total` fields of a first chunk.
-const CHUNK_HEAD_BYTES: usize = 12;
+const CHUNK_HEADER_BYTES: usize = 12;
 
 /// The limits for one direction of a link. Both ends must use the same values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct FrameLimits {
     /// Maximum number of open chunked messages.
     pub streams_max: usize,
     /// Maximum total size of the open chunked messages, excluding the largest.
-    pub beside_bytes_max: usize,
+    pub concurrent_bytes_max: usize,
 }
 
 impl FrameLimits {
@@ -57,7 +57,7 @@ impl FrameLimits {
     fn allow(&self, open: impl Iterator<Item = usize> + Clone, total: usize) -> bool {
         let longest = open.clone().max().unwrap_or(0).max(total);
         let all = open.clone().sum::<usize>() + total;
-        open.count() < self.streams_max && all - longest <= self.beside_bytes_max
+        open.count() < self.streams_max && all - longest <= self.concurrent_bytes_max
     }
 }
 
@@ -66,7 +66,7 @@ impl Default for FrameLimits {
         FrameLimits {
             message_bytes_max: MESSAGE_BYTES_MAX,
             streams_max: CHUNK_STREAMS_MAX,
-            beside_bytes_max: BESIDE_BYTES_MAX,
+            concurrent_bytes_max: CONCURRENT_BYTES_MAX,
         }
     }
 }
@@ -89,12 +89,12 @@ pub enum FrameError {
     },
     /// The open chunked messages exceed the link's limit on their number or total size.
     #[error("the peer's unfinished chunked messages exceed the limit on their number or size")]
-    TooMuchOpen,
+    OpenLimitExceeded,
     /// Invalid flags or an invalid chunk.
-    #[error("malformed frame: {what}")]
+    #[error("malformed frame: {reason}")]
     Malformed {
         /// A description of the violation.
-        what: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -110,7 +110,7 @@ pub struct FrameWriter {
 /// An outgoing chunked message, written by repeated calls to [`FrameWriter::write_chunk`]. Its body may be
 /// shared with other links.
 #[derive(Debug)]
-pub struct LongMessage<B> {
+pub struct ChunkedMessage<B> {
     kind: u8,
     stream: u32,
     head: Vec<u8>,
@@ -118,7 +118,7 @@ pub struct LongMessage<B> {
     sent: usize,
 }
 
-impl<B: AsRef<[u8]>> LongMessage<B> {
+impl<B: AsRef<[u8]>> ChunkedMessage<B> {
     /// The message size, in bytes.
     pub fn total(&self) -> usize {
         self.head.len() + self.body.as_ref().len()
@@ -142,36 +142,36 @@ impl FrameWriter {
     }
 
     /// Appends a single-frame message whose payload is the concatenation of `parts`. It must not [need
-    /// chunks](FrameWriter::is_long).
+    /// chunks](FrameWriter::needs_chunks).
     pub fn message(kind: u8, hlc: Hlc, parts: &[&[u8]], outbox: &mut Vec<u8>) {
         let total: usize = parts.iter().map(|part| part.len()).sum();
-        debug_assert!(!FrameWriter::is_long(total), "a message larger than one frame must be chunked");
-        outbox.reserve(FRAME_HEAD_BYTES + total);
-        head(total, kind, 0, hlc, outbox);
+        debug_assert!(!FrameWriter::needs_chunks(total), "a message larger than one frame must be chunked");
+        outbox.reserve(FRAME_HEADER_BYTES + total);
+        write_header(total, kind, 0, hlc, outbox);
         parts.iter().for_each(|part| outbox.extend_from_slice(part));
     }
 
     /// Whether a message of `total` bytes needs chunks.
-    pub const fn is_long(total: usize) -> bool {
+    pub const fn needs_chunks(total: usize) -> bool {
         total > FRAME_BYTES_MAX
     }
 
     /// Whether a message of `total` bytes is within the link's size limit.
-    pub fn takes(&self, total: usize) -> bool {
+    pub fn is_within_limit(&self, total: usize) -> bool {
         total <= self.limits.message_bytes_max
     }
 
     /// Whether a chunked message of `total` bytes may [begin](FrameWriter::begin) now. If not, retry after
     /// another message has finished.
-    pub fn has_room_for(&self, total: usize) -> bool {
+    pub fn can_begin(&self, total: usize) -> bool {
         self.limits.allow(self.open.iter().copied(), total)
     }
 
     /// Opens a chunked message whose payload is `head` followed by `body`. Its chunks may be interleaved with
     /// other frames.
-    pub fn begin<B: AsRef<[u8]>>(&mut self, kind: u8, head: Vec<u8>, body: B) -> LongMessage<B> {
+    pub fn begin<B: AsRef<[u8]>>(&mut self, kind: u8, head: Vec<u8>, body: B) -> ChunkedMessage<B> {
         self.next_stream = self.next_stream.wrapping_add(1);
-        let message = LongMessage { kind, stream: self.next_stream, head, body, sent: 0 };
+        let message = ChunkedMessage { kind, stream: self.next_stream, head, body, sent: 0 };
         self.open.push(message.total());
         message
     }
@@ -179,16 +179,16 @@ impl FrameWriter {
     /// Appends the next chunk of `message`. Returns whether it was the last.
     pub fn write_chunk<B: AsRef<[u8]>>(
         &mut self,
-        message: &mut LongMessage<B>,
+        message: &mut ChunkedMessage<B>,
         hlc: Hlc,
         outbox: &mut Vec<u8>,
     ) -> bool {
         let total = message.total();
-        let room = chunk_head(message.kind, hlc, message.stream, message.sent, total, outbox);
-        let (start, end) = (message.sent, message.sent + room);
-        let heads = message.head.len();
-        outbox.extend_from_slice(message.head.get(start..end.min(heads)).unwrap_or_default());
-        let body = message.body.as_ref().get(start.saturating_sub(heads)..end.saturating_sub(heads));
+        let chunk_bytes = write_chunk_header(message.kind, hlc, message.stream, message.sent, total, outbox);
+        let (start, end) = (message.sent, message.sent + chunk_bytes);
+        let head_len = message.head.len();
+        outbox.extend_from_slice(message.head.get(start..end.min(head_len)).unwrap_or_default());
+        let body = message.body.as_ref().get(start.saturating_sub(head_len)..end.saturating_sub(head_len));
         outbox.extend_from_slice(body.unwrap_or_default());
         message.sent = end;
         let is_last = end == total;
@@ -200,7 +200,7 @@ impl FrameWriter {
 }
 
 /// Appends a frame header.
-fn head(payload: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
+fn write_header(payload: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
     // A payload is at most FRAME_BYTES_MAX.
     let length = u32::try_from(payload).unwrap_or(u32::MAX);
     outbox.extend_from_slice(&length.to_le_bytes());
@@ -210,23 +210,30 @@ fn head(payload: usize, kind: u8, flags: u8, hlc: Hlc, outbox: &mut Vec<u8>) {
 
 /// Appends the header of the chunk at offset `sent` in a message of `total` bytes. Returns the number of
 /// message bytes that the chunk carries.
-fn chunk_head(kind: u8, hlc: Hlc, stream: u32, sent: usize, total: usize, outbox: &mut Vec<u8>) -> usize {
-    let room = (total - sent).min(FRAME_BYTES_MAX - CHUNK_HEAD_BYTES);
+fn write_chunk_header(
+    kind: u8,
+    hlc: Hlc,
+    stream: u32,
+    sent: usize,
+    total: usize,
+    outbox: &mut Vec<u8>,
+) -> usize {
+    let chunk_bytes = (total - sent).min(FRAME_BYTES_MAX - CHUNK_HEADER_BYTES);
     let first = if sent == 0 { FIRST } else { 0 };
-    let last = if sent + room == total { LAST } else { 0 };
-    let own = if sent == 0 { CHUNK_HEAD_BYTES } else { 4 };
-    outbox.reserve(FRAME_HEAD_BYTES + own + room);
-    head(own + room, kind, CHUNK | first | last, hlc, outbox);
+    let last = if sent + chunk_bytes == total { LAST } else { 0 };
+    let header_bytes = if sent == 0 { CHUNK_HEADER_BYTES } else { 4 };
+    outbox.reserve(FRAME_HEADER_BYTES + header_bytes + chunk_bytes);
+    write_header(header_bytes + chunk_bytes, kind, CHUNK | first | last, hlc, outbox);
     outbox.extend_from_slice(&stream.to_le_bytes());
     if sent == 0 {
         outbox.extend_from_slice(&(total as u64).to_le_bytes());
     }
-    room
+    chunk_bytes
 }
 
 /// A received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Incoming<'a> {
+pub struct IncomingMessage<'a> {
     pub kind: u8,
     /// The sender's clock when it wrote the (last) frame.
     pub hlc: Hlc,
@@ -240,9 +247,9 @@ pub struct Reassembled<'a> {
     /// Number of input bytes consumed, whether or not they completed a message.
     pub consumed: usize,
     /// The message, or `None` if the bytes after `consumed` are an unfinished frame.
-    pub message: Option<Incoming<'a>>,
+    pub message: Option<IncomingMessage<'a>>,
     /// A lower bound on the size of the unfinished frame that starts at `consumed`, at most
-    /// [`FRAME_HEAD_BYTES`] + [`FRAME_BYTES_MAX`]. Zero if there is a message.
+    /// [`FRAME_HEADER_BYTES`] + [`FRAME_BYTES_MAX`]. Zero if there is a message.
     pub needed: usize,
 }
 
@@ -279,8 +286,8 @@ impl Reassembler {
                 Ok(frame) => frame,
                 Err(needed) => return Ok(Reassembled { consumed, message: None, needed }),
             };
-            consumed += FRAME_HEAD_BYTES + frame.payload.len();
-            if let Some(message) = self.take(&frame)? {
+            consumed += FRAME_HEADER_BYTES + frame.payload.len();
+            if let Some(message) = self.handle_frame(&frame)? {
                 return Ok(Reassembled { consumed, message: Some(message), needed: 0 });
             }
         }
@@ -291,19 +298,19 @@ impl Reassembler {
         self.open.iter().map(|open| open.bytes.as_slice())
     }
 
-    fn take<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<Incoming<'a>>, FrameError> {
+    fn handle_frame<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<IncomingMessage<'a>>, FrameError> {
         match frame.flags {
             0 => {
                 let payload = Cow::Borrowed(frame.payload);
-                Ok(Some(Incoming { kind: frame.kind, hlc: frame.hlc, payload }))
+                Ok(Some(IncomingMessage { kind: frame.kind, hlc: frame.hlc, payload }))
             }
             flags if flags & CHUNK != 0 && flags & !(CHUNK | FIRST | LAST) == 0 => self.chunk(frame),
-            _ => Err(FrameError::Malformed { what: "unknown flags" }),
+            _ => Err(FrameError::Malformed { reason: "unknown flags" }),
         }
     }
 
-    fn chunk<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<Incoming<'a>>, FrameError> {
-        const SHORT: FrameError = FrameError::Malformed { what: "a chunk shorter than its header" };
+    fn chunk<'a>(&mut self, frame: &Frame<'a>) -> Result<Option<IncomingMessage<'a>>, FrameError> {
+        const SHORT: FrameError = FrameError::Malformed { reason: "a chunk shorter than its header" };
         let (stream, rest) = frame.payload.split_first_chunk().ok_or(SHORT)?;
         let stream = u32::from_le_bytes(*stream);
         let found = self.open.iter().position(|open| open.stream == stream);
@@ -314,7 +321,7 @@ impl Reassembler {
                 (self.open.len() - 1, bytes)
             }
             (false, Some(index)) => (index, rest),
-            _ => return Err(FrameError::Malformed { what: "a chunk out of order" }),
+            _ => return Err(FrameError::Malformed { reason: "a chunk out of order" }),
         };
         let Some(open) = self.open.get_mut(index) else { return Ok(None) };
         open.extend(frame.kind, bytes)?;
@@ -323,9 +330,9 @@ impl Reassembler {
         }
         let done = self.open.swap_remove(index);
         if done.bytes.len() != done.total {
-            return Err(FrameError::Malformed { what: "a message shorter than announced" });
+            return Err(FrameError::Malformed { reason: "a message shorter than announced" });
         }
-        Ok(Some(Incoming { kind: done.kind, hlc: frame.hlc, payload: Cow::Owned(done.bytes) }))
+        Ok(Some(IncomingMessage { kind: done.kind, hlc: frame.hlc, payload: Cow::Owned(done.bytes) }))
     }
 
     fn open(&mut self, stream: u32, kind: u8, total: u64) -> Result<(), FrameError> {
@@ -335,7 +342,7 @@ impl Reassembler {
             .filter(|&total| total <= allowed)
             .ok_or(FrameError::MessageTooLong { bytes: total, allowed })?;
         if !self.limits.allow(self.open.iter().map(|open| open.total), total) {
-            return Err(FrameError::TooMuchOpen);
+            return Err(FrameError::OpenLimitExceeded);
         }
         self.open.push(OpenMessage { stream, kind, total, bytes: Vec::new() });
         Ok(())
@@ -348,11 +355,11 @@ impl OpenMessage {
     fn extend(&mut self, kind: u8, bytes: &[u8]) -> Result<(), FrameError> {
         let length = self.bytes.len() + bytes.len();
         if kind != self.kind || bytes.is_empty() || length > self.total {
-            return Err(FrameError::Malformed { what: "a chunk that does not match its message" });
+            return Err(FrameError::Malformed { reason: "a chunk that does not match its message" });
         }
         if length > self.bytes.capacity() {
-            let is_much = self.total / ARRIVED_PART <= length;
-            let grown = if is_much { self.total } else { length.max(self.bytes.len() * 2) };
+            let should_preallocate = self.total / PREALLOCATE_DIVISOR <= length;
+            let grown = if should_preallocate { self.total } else { length.max(self.bytes.len() * 2) };
             self.bytes.reserve_exact(grown - self.bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
@@ -371,15 +378,15 @@ struct Frame<'a> {
 impl<'a> Frame<'a> {
     /// Parses the frame at the start of `input`. If it is incomplete, returns the size that it needs.
     fn read(input: &'a [u8]) -> Result<Result<Frame<'a>, usize>, FrameError> {
-        let Some((head, rest)) = input.split_first_chunk::<FRAME_HEAD_BYTES>() else {
-            return Ok(Err(FRAME_HEAD_BYTES));
+        let Some((head, rest)) = input.split_first_chunk::<FRAME_HEADER_BYTES>() else {
+            return Ok(Err(FRAME_HEADER_BYTES));
         };
         let [l0, l1, l2, l3, kind, flags, clock @ ..] = *head;
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(FrameError::FrameTooLong { bytes: length });
         }
-        let Some(payload) = rest.get(..length) else { return Ok(Err(FRAME_HEAD_BYTES + length)) };
+        let Some(payload) = rest.get(..length) else { return Ok(Err(FRAME_HEADER_BYTES + length)) };
         Ok(Ok(Frame { kind, flags, hlc: Hlc(u64::from_le_bytes(clock)), payload }))
     }
 }

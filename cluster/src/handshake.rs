@@ -18,14 +18,14 @@
 //! The handshake authenticates the endpoints but does not encrypt the connection. For encryption, run it over
 //! TLS.
 //!
-//! **Secret rotation.** An acceptor may [accept a second secret](Handshake::taking_also), and replies with
+//! **Secret rotation.** An acceptor may [accept a second secret](Handshake::with_alternate_secret), and replies with
 //! the one that the dialer proved.
 //!
 //! **Identity fencing.** If a data directory is copied, two processes run under one node ID. If an
 //! authenticated dialer is not the process that the acceptor knows to be alive under that ID, it receives
 //! TAKEN and exits. If the two processes connect to each other, the one that started later exits.
 //!
-//! **Stale data directories.** Each side also sends the latest [start](crate::starts) that it knows of the
+//! **Stale data directories.** Each side also sends the latest [incarnation](crate::incarnation) that it knows of the
 //! other. A node that does not recognize that start is running on an older copy of its data directory, and
 //! finds out before it receives any request.
 //!
@@ -50,7 +50,7 @@ pub const PROTOCOL_VERSION_MAX: u16 = 2;
 pub const HANDSHAKE_BYTES_MAX: usize = 1_024;
 
 const MAGIC: [u8; 5] = *b"GYRE\n";
-const HEAD_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 const HELLO: u8 = 1;
 const CHALLENGE: u8 = 2;
 const PROOF: u8 = 3;
@@ -66,9 +66,9 @@ pub type Nonce = [u8; 32];
 
 /// The cluster secret. Its bytes never appear in logs.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(pub Vec<u8>);
+pub struct ClusterSecret(pub Vec<u8>);
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_empty() { "Secret(none)" } else { "Secret(…)" })
     }
@@ -76,7 +76,7 @@ impl fmt::Debug for Secret {
 
 /// The identity that a node presents to every peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The configured cluster name, at most [`CLUSTER_NAME_BYTES_MAX`] long.
     pub cluster_name: String,
     /// The ID of the node's cluster, or 0 while the node is fresh.
@@ -87,28 +87,28 @@ pub struct Identity {
     /// the same node ID.
     pub instance: u128,
     /// The process's uptime, in milliseconds.
-    pub age_ms: u64,
+    pub uptime_ms: u64,
     /// The oldest and newest supported protocol versions.
     pub versions: (u16, u16),
 }
 
 /// The authenticated remote end of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
-    pub identity: Identity,
+pub struct AuthenticatedPeer {
+    pub identity: NodeIdentity,
     /// The peer's worker that owns the link. Worker 0 is the control plane, and the others serve clients.
     pub worker: u16,
     /// The negotiated protocol version.
     pub version: u16,
     /// This node's latest incarnation known to the peer, or 0 if none.
-    pub knows: u64,
+    pub last_seen_incarnation: u64,
 }
 
 /// The local worker that takes a link opened by a peer's `worker`, on a node with `workers` client workers.
 ///
 /// The links in both directions join the same pair of workers, so that a worker's requests and replies travel
 /// together. Control planes pair with each other, so their messages never queue behind client requests.
-pub fn partner(worker: u16, workers: u16) -> u16 {
+pub fn partner_worker(worker: u16, workers: u16) -> u16 {
     worker.checked_sub(1).map_or(0, |number| 1 + number % workers.max(1))
 }
 
@@ -150,7 +150,7 @@ pub enum HandshakeError {
         "another process runs as node {id} and started before this one, so this data directory is a copy. To test a \
          backup, start this node with --new-cluster, which creates a separate cluster"
     )]
-    Taken {
+    IdInUse {
         /// The shared node ID.
         id: NodeId,
     },
@@ -158,14 +158,12 @@ pub enum HandshakeError {
     #[error(
         "rejected a second process with this node's ID {id} and told it to exit: it runs on a copy of this data directory"
     )]
-    Twin {
+    DuplicateProcess {
         /// The shared node ID.
         id: NodeId,
     },
     /// The remote end is a client port.
-    #[error(
-        "that is a port for clients; use the peer port, which is 10000 higher unless `peer-port` is set"
-    )]
+    #[error("that is a port for clients; use the peer port, which is 10000 higher unless `peer-port` is set")]
     ClientPort,
     /// The input is not a handshake message, or is out of sequence.
     #[error("the other end does not speak Gyre's peer protocol")]
@@ -180,11 +178,11 @@ impl From<Malformed> for HandshakeError {
 
 /// The result of [`Handshake::receive`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct HandshakeProgress {
     /// Number of input bytes consumed.
     pub consumed: usize,
     /// The peer, once it is authenticated. The bytes after `consumed` are then frames.
-    pub peer: Option<Peer>,
+    pub peer: Option<AuthenticatedPeer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,55 +194,70 @@ enum State {
     AwaitsChallenge,
     AwaitsProof,
     AwaitsWelcome,
-    Over,
+    Finished,
 }
 
 /// The state machine of one side of a handshake.
 ///
 /// Feed it the received bytes, and send whatever it appends to `out`, even after an error. The acceptor sends
 /// the final message: once the peer is authenticated, the caller must either [accept](Handshake::welcome) or
-/// [reject](Handshake::turn_away) it.
+/// [reject](Handshake::reject) it.
 #[derive(Debug)]
 pub struct Handshake {
     own: Introduction,
-    secret: Secret,
+    secret: ClusterSecret,
     /// A second secret that a dialer may prove instead.
-    also: Option<Secret>,
+    alternate_secret: Option<ClusterSecret>,
     state: State,
     /// The payloads of HELLO and CHALLENGE, which the proofs cover.
     hello: Vec<u8>,
     challenge: Vec<u8>,
     /// The acceptor's latest incarnation known to the dialer, as sent in PROOF.
-    dialler_knows: u64,
-    peer: Option<Peer>,
+    incarnation_seen_by_dialer: u64,
+    peer: Option<AuthenticatedPeer>,
 }
 
 impl Handshake {
     /// Starts the handshake of an outgoing connection. `nonce` must be fresh random bytes.
     #[must_use]
-    pub fn dial(own: &Identity, worker: u16, secret: &Secret, nonce: Nonce, out: &mut Vec<u8>) -> Handshake {
+    pub fn dial(
+        own: &NodeIdentity,
+        worker: u16,
+        secret: &ClusterSecret,
+        nonce: Nonce,
+        out: &mut Vec<u8>,
+    ) -> Handshake {
         let mut handshake = Handshake::new(own, worker, secret, nonce, State::AwaitsChallenge);
         handshake.own.encode(&mut handshake.hello);
         put_message(HELLO, &handshake.hello, out);
         handshake
     }
 
-    /// Starts the handshake of an incoming connection, which is assigned to the dialer's [partner](partner)
+    /// Starts the handshake of an incoming connection, which is assigned to the dialer's [partner](partner_worker)
     /// among this node's `workers` client workers. `nonce` must be fresh random bytes.
-    pub fn accept(own: &Identity, workers: u16, secret: &Secret, nonce: Nonce) -> Handshake {
+    pub fn accept(own: &NodeIdentity, workers: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitsHello { workers })
     }
 
     /// Also accepts a proof of the secret `other`, unless it is empty.
     #[must_use]
-    pub fn taking_also(self, other: Secret) -> Handshake {
-        Handshake { also: (!other.0.is_empty()).then_some(other), ..self }
+    pub fn with_alternate_secret(self, other: ClusterSecret) -> Handshake {
+        Handshake { alternate_secret: (!other.0.is_empty()).then_some(other), ..self }
     }
 
-    fn new(own: &Identity, worker: u16, secret: &Secret, nonce: Nonce, state: State) -> Handshake {
+    fn new(own: &NodeIdentity, worker: u16, secret: &ClusterSecret, nonce: Nonce, state: State) -> Handshake {
         let own = Introduction { identity: own.clone(), worker, nonce };
         let (secret, hello, challenge) = (secret.clone(), Vec::new(), Vec::new());
-        Handshake { own, secret, also: None, state, hello, challenge, dialler_knows: 0, peer: None }
+        Handshake {
+            own,
+            secret,
+            alternate_secret: None,
+            state,
+            hello,
+            challenge,
+            incarnation_seen_by_dialer: 0,
+            peer: None,
+        }
     }
 
     /// Processes `input`, which must start after the bytes that the previous call consumed, and appends
@@ -255,27 +268,27 @@ impl Handshake {
     pub fn receive(
         &mut self,
         input: &[u8],
-        heard: &dyn Fn(NodeId) -> u64,
+        known_incarnation: &dyn Fn(NodeId) -> u64,
         out: &mut Vec<u8>,
-    ) -> Result<Progress, HandshakeError> {
+    ) -> Result<HandshakeProgress, HandshakeError> {
         let mut consumed = 0;
         while let Some((kind, payload)) = read_message(input.get(consumed..).unwrap_or_default())? {
-            consumed += HEAD_BYTES + payload.len();
-            match self.message(kind, payload, heard, out) {
+            consumed += HEADER_BYTES + payload.len();
+            match self.handle_message(kind, payload, known_incarnation, out) {
                 Ok(false) => {}
-                Ok(true) => return Ok(Progress { consumed, peer: self.peer.take() }),
+                Ok(true) => return Ok(HandshakeProgress { consumed, peer: self.peer.take() }),
                 Err(error) => {
-                    self.state = State::Over;
+                    self.state = State::Finished;
                     return Err(error);
                 }
             }
         }
-        Ok(Progress { consumed, peer: None })
+        Ok(HandshakeProgress { consumed, peer: None })
     }
 
     /// The node ID that the remote end claims, once received. It is unauthenticated until the handshake
     /// completes.
-    pub fn met(&self) -> Option<NodeId> {
+    pub fn claimed_node_id(&self) -> Option<NodeId> {
         self.peer.as_ref().map(|peer| peer.identity.node)
     }
 
@@ -286,30 +299,30 @@ impl Handshake {
 
     /// Rejects the dialer by appending the final message, TAKEN, to `out`. The dialer must exit, because
     /// another process with its ID is alive.
-    pub fn turn_away(&self, out: &mut Vec<u8>) {
-        put_message(TAKEN, &self.proof(Role::Refuser).finalize().into_bytes(), out);
+    pub fn reject(&self, out: &mut Vec<u8>) {
+        put_message(TAKEN, &self.proof(Role::Rejecter).finalize().into_bytes(), out);
     }
 
     /// Handles one message. Returns whether the handshake is complete.
-    fn message(
+    fn handle_message(
         &mut self,
         kind: u8,
         payload: &[u8],
-        heard: &dyn Fn(NodeId) -> u64,
+        known_incarnation: &dyn Fn(NodeId) -> u64,
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         match (self.state, kind) {
-            (State::AwaitsHello { workers }, HELLO) => self.hello(workers, payload, heard, out),
-            (State::AwaitsChallenge, CHALLENGE) => self.challenge(payload, heard, out),
-            (State::AwaitsProof, PROOF) => self.proven(payload, out),
+            (State::AwaitsHello { workers }, HELLO) => self.hello(workers, payload, known_incarnation, out),
+            (State::AwaitsChallenge, CHALLENGE) => self.challenge(payload, known_incarnation, out),
+            (State::AwaitsProof, PROOF) => self.handle_proof(payload, out),
             (State::AwaitsWelcome, WELCOME) => {
                 self.verify(Role::Acceptor, payload)?;
-                self.state = State::Over;
+                self.state = State::Finished;
                 Ok(true)
             }
             (State::AwaitsWelcome, TAKEN) => {
-                self.verify(Role::Refuser, payload)?;
-                Err(HandshakeError::Taken { id: self.own.identity.node })
+                self.verify(Role::Rejecter, payload)?;
+                Err(HandshakeError::IdInUse { id: self.own.identity.node })
             }
             (State::AwaitsWelcome, REFUSED) => Err(HandshakeError::WrongSecret),
             _ => Err(HandshakeError::Malformed),
@@ -322,21 +335,21 @@ impl Handshake {
         &mut self,
         workers: u16,
         payload: &[u8],
-        heard: &dyn Fn(NodeId) -> u64,
+        known_incarnation: &dyn Fn(NodeId) -> u64,
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         let mut reader = Reader::new(payload);
         let theirs = Introduction::decode(&mut reader)?;
         reader.end()?;
-        self.own.worker = partner(theirs.worker, workers);
+        self.own.worker = partner_worker(theirs.worker, workers);
         let version = common_version(self.own.identity.versions, theirs.identity.versions);
         self.hello = payload.to_vec();
         self.challenge.extend_from_slice(&version.unwrap_or(0).to_le_bytes());
-        self.challenge.extend_from_slice(&heard(theirs.identity.node).to_le_bytes());
+        self.challenge.extend_from_slice(&known_incarnation(theirs.identity.node).to_le_bytes());
         self.own.encode(&mut self.challenge);
         put_message(CHALLENGE, &self.challenge, out);
         // The incarnation known to the dialer arrives with its proof.
-        self.meet(theirs, version, 0)?;
+        self.check_peer(theirs, version, 0)?;
         self.state = State::AwaitsProof;
         Ok(false)
     }
@@ -344,22 +357,22 @@ impl Handshake {
     fn challenge(
         &mut self,
         payload: &[u8],
-        heard: &dyn Fn(NodeId) -> u64,
+        known_incarnation: &dyn Fn(NodeId) -> u64,
         out: &mut Vec<u8>,
     ) -> Result<bool, HandshakeError> {
         let mut reader = Reader::new(payload);
-        let (chosen, knows) = (reader.u16()?, reader.u64()?);
+        let (chosen, last_seen_incarnation) = (reader.u16()?, reader.u64()?);
         let theirs = Introduction::decode(&mut reader)?;
         reader.end()?;
         let version = common_version(self.own.identity.versions, theirs.identity.versions);
-        self.dialler_knows = heard(theirs.identity.node);
-        self.meet(theirs, version, knows)?;
+        self.incarnation_seen_by_dialer = known_incarnation(theirs.identity.node);
+        self.check_peer(theirs, version, last_seen_incarnation)?;
         if version != Some(chosen) {
             return Err(HandshakeError::Malformed);
         }
         self.challenge = payload.to_vec();
-        let mut proof = self.dialler_knows.to_le_bytes().to_vec();
-        proof.extend_from_slice(&self.proof(Role::Dialler).finalize().into_bytes());
+        let mut proof = self.incarnation_seen_by_dialer.to_le_bytes().to_vec();
+        proof.extend_from_slice(&self.proof(Role::Dialer).finalize().into_bytes());
         put_message(PROOF, &proof, out);
         self.state = State::AwaitsWelcome;
         Ok(false)
@@ -367,37 +380,43 @@ impl Handshake {
 
     /// Verifies the dialer's proof. If both processes have the same node ID, the one that started later must
     /// exit.
-    fn proven(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Result<bool, HandshakeError> {
-        let (knows, proof) = payload.split_first_chunk::<8>().ok_or(HandshakeError::Malformed)?;
-        self.dialler_knows = u64::from_le_bytes(*knows);
-        if let Some(other) = self.also.take()
-            && self.verify(Role::Dialler, proof).is_err()
+    fn handle_proof(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Result<bool, HandshakeError> {
+        let (last_seen_incarnation, proof) =
+            payload.split_first_chunk::<8>().ok_or(HandshakeError::Malformed)?;
+        self.incarnation_seen_by_dialer = u64::from_le_bytes(*last_seen_incarnation);
+        if let Some(other) = self.alternate_secret.take()
+            && self.verify(Role::Dialer, proof).is_err()
         {
             self.secret = other;
         }
-        if let Err(wrong) = self.verify(Role::Dialler, proof) {
+        if let Err(error) = self.verify(Role::Dialer, proof) {
             put_message(REFUSED, &[], out);
-            return Err(wrong);
+            return Err(error);
         }
-        self.state = State::Over;
+        self.state = State::Finished;
         let (ours, Some(peer)) = (&self.own.identity, &mut self.peer) else {
             return Err(HandshakeError::Malformed);
         };
-        peer.knows = self.dialler_knows;
+        peer.last_seen_incarnation = self.incarnation_seen_by_dialer;
         if peer.identity.node != ours.node {
             return Ok(true);
         }
         let id = ours.node;
-        let order = |identity: &Identity| (identity.age_ms, identity.instance);
+        let order = |identity: &NodeIdentity| (identity.uptime_ms, identity.instance);
         if order(&peer.identity) > order(ours) {
-            return Err(HandshakeError::Taken { id });
+            return Err(HandshakeError::IdInUse { id });
         }
-        self.turn_away(out);
-        Err(HandshakeError::Twin { id })
+        self.reject(out);
+        Err(HandshakeError::DuplicateProcess { id })
     }
 
     /// Checks that the remote end is a compatible peer, and records its identity.
-    fn meet(&mut self, theirs: Introduction, version: Option<u16>, knows: u64) -> Result<(), HandshakeError> {
+    fn check_peer(
+        &mut self,
+        theirs: Introduction,
+        version: Option<u16>,
+        last_seen_incarnation: u64,
+    ) -> Result<(), HandshakeError> {
         let (ours, worker) = (&self.own.identity, theirs.worker);
         let theirs = theirs.identity;
         if theirs.instance == ours.instance {
@@ -415,7 +434,7 @@ impl Handshake {
             let (ours, theirs) = (ours.cluster_id, theirs.cluster_id);
             return Err(HandshakeError::OtherClusterId { ours, theirs });
         }
-        self.peer = Some(Peer { identity: theirs, worker, version, knows });
+        self.peer = Some(AuthenticatedPeer { identity: theirs, worker, version, last_seen_incarnation });
         Ok(())
     }
 
@@ -427,7 +446,7 @@ impl Handshake {
             mac.update(&(part.len() as u64).to_le_bytes());
             mac.update(part);
         }
-        mac.update(&self.dialler_knows.to_le_bytes());
+        mac.update(&self.incarnation_seen_by_dialer.to_le_bytes());
         mac
     }
 
@@ -439,10 +458,10 @@ impl Handshake {
 /// The role of a proof's sender.
 #[derive(Clone, Copy)]
 enum Role {
-    Dialler = 1,
+    Dialer = 1,
     Acceptor = 2,
     /// An acceptor that rejects the dialer with TAKEN.
-    Refuser = 3,
+    Rejecter = 3,
 }
 
 /// The newest version in both ranges.
@@ -454,14 +473,14 @@ fn common_version(ours: (u16, u16), theirs: (u16, u16)) -> Option<u16> {
 /// The identity and nonce that each side sends first.
 #[derive(Debug)]
 struct Introduction {
-    identity: Identity,
+    identity: NodeIdentity,
     worker: u16,
     nonce: Nonce,
 }
 
 impl Introduction {
     fn encode(&self, out: &mut Vec<u8>) {
-        let Identity { cluster_name, cluster_id, node, incarnation, instance, age_ms, versions } =
+        let NodeIdentity { cluster_name, cluster_id, node, incarnation, instance, uptime_ms, versions } =
             &self.identity;
         out.extend_from_slice(&versions.0.to_le_bytes());
         out.extend_from_slice(&versions.1.to_le_bytes());
@@ -470,27 +489,30 @@ impl Introduction {
         out.extend_from_slice(&node.0.to_le_bytes());
         out.extend_from_slice(&incarnation.to_le_bytes());
         out.extend_from_slice(&instance.to_le_bytes());
-        out.extend_from_slice(&age_ms.to_le_bytes());
+        out.extend_from_slice(&uptime_ms.to_le_bytes());
         out.extend_from_slice(&self.worker.to_le_bytes());
         out.extend_from_slice(&self.nonce);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Introduction, Malformed> {
-        let identity = Identity {
+        let identity = NodeIdentity {
             versions: (reader.u16()?, reader.u16()?),
             cluster_name: reader.text(CLUSTER_NAME_BYTES_MAX)?,
             cluster_id: reader.u128()?,
             node: NodeId::new(reader.u64()?).ok_or(Malformed)?,
             incarnation: reader.u64()?,
             instance: reader.u128()?,
-            age_ms: reader.u64()?,
+            uptime_ms: reader.u64()?,
         };
         Ok(Introduction { identity, worker: reader.u16()?, nonce: reader.array()? })
     }
 }
 
 fn put_message(kind: u8, payload: &[u8], out: &mut Vec<u8>) {
-    debug_assert!(HEAD_BYTES + payload.len() <= HANDSHAKE_BYTES_MAX, "a handshake message exceeds the size limit");
+    debug_assert!(
+        HEADER_BYTES + payload.len() <= HANDSHAKE_BYTES_MAX,
+        "a handshake message exceeds the size limit"
+    );
     out.extend_from_slice(&MAGIC);
     out.push(kind);
     // At most HANDSHAKE_BYTES_MAX.
@@ -507,10 +529,10 @@ fn read_message(input: &[u8]) -> Result<Option<(u8, &[u8])>, HandshakeError> {
     if !input.iter().zip(&MAGIC).all(|(found, expected)| found == expected) {
         return Err(HandshakeError::Malformed);
     }
-    let Some((head, rest)) = input.split_first_chunk::<HEAD_BYTES>() else { return Ok(None) };
+    let Some((head, rest)) = input.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let [_, _, _, _, _, kind, l0, l1] = *head;
     let length = usize::from(u16::from_le_bytes([l0, l1]));
-    if HEAD_BYTES + length > HANDSHAKE_BYTES_MAX {
+    if HEADER_BYTES + length > HANDSHAKE_BYTES_MAX {
         return Err(HandshakeError::Malformed);
     }
     Ok(rest.get(..length).map(|payload| (kind, payload)))

@@ -1,6 +1,6 @@
 //! Owned keys, which outlive the buffer that they arrived in.
 
-use gyre_storage::{Extent, KeyRef};
+use gyre_storage::{KeyRef, Projection};
 
 /// Keys up to this length are stored inline, without an allocation.
 const INLINE_BYTES: usize = 62;
@@ -11,14 +11,14 @@ pub struct KeyBuf {
     db: u8,
     position: u64,
     bytes: Bytes,
-    extent: ExtentBuf,
+    projection: ProjectionBuf,
 }
 
 #[derive(Clone, Debug)]
-enum ExtentBuf {
+enum ProjectionBuf {
     Whole,
-    Ready,
-    Places(Box<[u8]>),
+    WholeIfReady,
+    Elements(Box<[u8]>),
 }
 
 #[derive(Clone, Debug)]
@@ -43,17 +43,18 @@ impl KeyBuf {
             }
             _ => Bytes::Heap(key.key.into()),
         };
-        let extent = match key.extent {
-            Extent::Whole => ExtentBuf::Whole,
-            Extent::Ready => ExtentBuf::Ready,
-            Extent::Places(places) => ExtentBuf::Places(places.into()),
+        let projection = match key.projection {
+            Projection::Whole => ProjectionBuf::Whole,
+            Projection::WholeIfReady => ProjectionBuf::WholeIfReady,
+            Projection::Elements(element_ids) => ProjectionBuf::Elements(element_ids.into()),
         };
-        KeyBuf { db: key.db, position: key.position, bytes, extent }
+        KeyBuf { db: key.db, position: key.position, bytes, projection }
     }
 
     /// Sets the projection to the element IDs in `element_ids`, or to the whole record for `None`.
-    pub(crate) fn narrow(&mut self, places: Option<Vec<u8>>) {
-        self.extent = places.map_or(ExtentBuf::Whole, |places| ExtentBuf::Places(places.into()));
+    pub(crate) fn set_projection(&mut self, element_ids: Option<Vec<u8>>) {
+        self.projection = element_ids
+            .map_or(ProjectionBuf::Whole, |element_ids| ProjectionBuf::Elements(element_ids.into()));
     }
 
     pub fn key(&self) -> KeyRef<'_> {
@@ -61,12 +62,12 @@ impl KeyBuf {
             Bytes::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or_default(),
             Bytes::Heap(bytes) => bytes,
         };
-        let extent = match &self.extent {
-            ExtentBuf::Whole => Extent::Whole,
-            ExtentBuf::Ready => Extent::Ready,
-            ExtentBuf::Places(places) => Extent::Places(places),
+        let projection = match &self.projection {
+            ProjectionBuf::Whole => Projection::Whole,
+            ProjectionBuf::WholeIfReady => Projection::WholeIfReady,
+            ProjectionBuf::Elements(element_ids) => Projection::Elements(element_ids),
         };
-        KeyRef::at(self.db, key, self.position).to(extent)
+        KeyRef::at(self.db, key, self.position).with_projection(projection)
     }
 }
 
@@ -75,13 +76,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_every_length_come_back() {
+    fn keys_of_every_length_round_trip() {
         for length in [0, 1, INLINE_BYTES - 1, INLINE_BYTES, INLINE_BYTES + 1, 300, 70_000] {
             let bytes = vec![7u8; length];
             let key = KeyRef::new(3, &bytes);
             assert_eq!(KeyBuf::of(key).key(), key);
-            for extent in [Extent::Ready, Extent::Places(b"places")] {
-                assert_eq!(KeyBuf::of(key.to(extent)).key(), key.to(extent));
+            for projection in [Projection::WholeIfReady, Projection::Elements(b"places")] {
+                assert_eq!(
+                    KeyBuf::of(key.with_projection(projection)).key(),
+                    key.with_projection(projection)
+                );
             }
         }
     }

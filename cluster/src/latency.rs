@@ -3,43 +3,45 @@
 use histogram::{Config, Histogram};
 
 /// Four buckets per power of two, up to 2^32 microseconds.
-const SHAPE: Config = match Config::new(2, 32) {
-    Ok(shape) => shape,
+const HISTOGRAM_CONFIG: Config = match Config::new(2, 32) {
+    Ok(config) => config,
     Err(_) => panic!("the histogram's maximum power must exceed its grouping power"),
 };
 /// Sample count at which all buckets are halved. The estimate covers roughly the last two windows.
-const WINDOW: u64 = 4_096;
+const WINDOW_SAMPLES: u64 = 4_096;
 /// Minimum number of samples for a meaningful 99th percentile.
 const SAMPLES_MIN: u64 = 100;
 /// Number of samples between recomputations of the estimate.
-const REFRESH: u64 = 64;
+const REFRESH_SAMPLES: u64 = 64;
 
 /// A decaying histogram of latencies: counts are halved every 4,096 samples, so that the estimate follows the last few
 /// thousand. (Cassandra's `SPECULATIVE_RETRY 99p` keeps an exponentially decaying reservoir per table instead.)
 #[derive(Clone, Debug)]
-pub struct Latency {
+pub struct LatencyEstimator {
     recent: Histogram,
     total: u64,
-    /// The estimate as of the last multiple of [`REFRESH`] samples. Cached because every read uses it.
+    /// The estimate as of the last multiple of [`REFRESH_SAMPLES`] samples. Cached because every read uses it.
     p99: Option<u64>,
 }
 
-impl Default for Latency {
+impl Default for LatencyEstimator {
     fn default() -> Self {
-        Latency { recent: Histogram::with_config(&SHAPE), total: 0, p99: None }
+        LatencyEstimator { recent: Histogram::with_config(&HISTOGRAM_CONFIG), total: 0, p99: None }
     }
 }
 
-impl Latency {
+impl LatencyEstimator {
     /// Records a reply that took `micros` microseconds.
     pub fn record(&mut self, micros: u64) {
-        self.recent.increment(micros.min(u64::from(u32::MAX))).expect("the histogram covers the range of u32");
+        self.recent
+            .increment(micros.min(u64::from(u32::MAX)))
+            .expect("the histogram covers the range of u32");
         self.total += 1;
-        if self.total >= WINDOW {
+        if self.total >= WINDOW_SAMPLES {
             self.recent.as_mut_slice().iter_mut().for_each(|count| *count /= 2);
             self.total = self.recent.as_slice().iter().sum();
         }
-        if self.total.is_multiple_of(REFRESH) {
+        if self.total.is_multiple_of(REFRESH_SAMPLES) {
             let bucket = self.recent.quantile_bucket(0.99).expect("the quantile is between 0 and 1");
             self.p99 = bucket.filter(|_| self.total >= SAMPLES_MIN).map(|bucket| bucket.end() + 1);
         }
@@ -57,8 +59,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_99th_percentile_leaves_one_in_a_hundred_out() {
-        let mut latency = Latency::default();
+    fn the_99th_percentile_ignores_the_slowest_percent() {
+        let mut latency = LatencyEstimator::default();
         for sample in 0..1_000 {
             latency.record(if sample % 200 == 0 { 50_000 } else { 300 });
         }
@@ -71,14 +73,14 @@ mod tests {
 
     #[test]
     fn few_samples_give_no_estimate() {
-        let mut latency = Latency::default();
+        let mut latency = LatencyEstimator::default();
         (0..99).for_each(|_| latency.record(300));
         assert_eq!(latency.p99(), None);
     }
 
     #[test]
-    fn the_estimate_follows_a_change() {
-        let mut latency = Latency::default();
+    fn the_estimate_adapts_when_latency_changes() {
+        let mut latency = LatencyEstimator::default();
         (0..10_000).for_each(|_| latency.record(80_000));
         (0..60_000).for_each(|_| latency.record(200));
         assert!(latency.p99().unwrap() < 300);

@@ -142,7 +142,7 @@ impl From<Consistency> for Level {
 
 /// The status of a quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum QuorumStatus {
     /// More replies are needed and may still arrive.
     Pending,
     /// Enough replicas have replied.
@@ -171,9 +171,9 @@ impl Quorum {
     /// Creates a quorum that needs `needed` of the replicas in the bitmask `mask`. If there are fewer, it
     /// is lost from the start.
     #[must_use]
-    pub fn of(places: u8, needed: usize) -> Quorum {
+    pub fn of(mask: u8, needed: usize) -> Quorum {
         let needed = u8::try_from(needed).unwrap_or(u8::MAX);
-        Quorum { sets: [(places, needed), (0, 0)], acked: 0, failed: 0 }
+        Quorum { sets: [(mask, needed), (0, 0)], acked: 0, failed: 0 }
     }
 
     /// Creates the joint quorum of `self` and `other`, with no replies yet. Each must have a single set.
@@ -185,7 +185,7 @@ impl Quorum {
 
     /// The same requirement, with no replies yet.
     #[must_use]
-    pub fn anew(self) -> Quorum {
+    pub fn without_replies(self) -> Quorum {
         Quorum { acked: 0, failed: 0, ..self }
     }
 
@@ -216,7 +216,7 @@ impl Quorum {
     /// Bitmask of the replicas that have neither acknowledged nor failed.
     #[must_use]
     pub fn pending(&self) -> u8 {
-        self.places() & !(self.acked | self.failed)
+        self.mask() & !(self.acked | self.failed)
     }
 
     /// The number of acknowledgments.
@@ -228,7 +228,7 @@ impl Quorum {
     /// Whether all replicas have acknowledged.
     #[must_use]
     pub fn is_unanimous(&self) -> bool {
-        self.places() & !self.acked == 0
+        self.mask() & !self.acked == 0
     }
 
     /// The required count, or the larger of the two for a joint quorum.
@@ -239,25 +239,25 @@ impl Quorum {
 
     /// The current status.
     #[must_use]
-    pub fn verdict(&self) -> Verdict {
+    pub fn status(&self) -> QuorumStatus {
         if self.is_met_with(0) {
-            Verdict::Met
+            QuorumStatus::Met
         } else if self.is_met_with(!self.failed) {
-            Verdict::Pending
+            QuorumStatus::Pending
         } else {
-            Verdict::Lost
+            QuorumStatus::Lost
         }
     }
 
     /// Whether the quorum would be met if the replicas in the bitmask `more` also acknowledged.
     #[must_use]
     pub fn is_met_with(&self, more: u8) -> bool {
-        let agreed = self.acked | more;
-        self.sets.iter().all(|(places, needed)| (places & agreed).count_ones() >= u32::from(*needed))
+        let acked = self.acked | more;
+        self.sets.iter().all(|(mask, needed)| (mask & acked).count_ones() >= u32::from(*needed))
     }
 
-    fn places(&self) -> u8 {
-        self.sets.iter().fold(0, |all, (places, _)| all | places)
+    fn mask(&self) -> u8 {
+        self.sets.iter().fold(0, |all, (mask, _)| all | mask)
     }
 }
 
@@ -279,12 +279,12 @@ mod tests {
     #[test]
     fn an_empty_preference_list_can_never_be_satisfied() {
         for level in [Consistency::One, Consistency::Quorum, Consistency::All] {
-            assert_eq!(Quorum::of(0, level.needed(0)).verdict(), Verdict::Lost);
+            assert_eq!(Quorum::of(0, level.needed(0)).status(), QuorumStatus::Lost);
         }
     }
 
     #[test]
-    fn levels_survive_their_byte() {
+    fn levels_round_trip_through_their_encoding() {
         for level in [Consistency::One, Consistency::Quorum, Consistency::All] {
             for level in [Level::from(level), Level::strict(level)] {
                 assert_eq!(Level::from_byte(level.to_byte()), Some(level));
@@ -324,23 +324,23 @@ mod tests {
     #[test]
     fn quorum_counting_follows_the_table() {
         for line in TABLE.lines().map(str::trim).filter(|line| !line.is_empty()) {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let (events, expected) = words[2..].split_at(words.len() - 5);
-            let replicas: u32 = words[1].parse().unwrap();
-            let mut quorum = Quorum::of((1 << replicas) - 1, words[0].parse().unwrap());
+            let columns: Vec<&str> = line.split_whitespace().collect();
+            let (events, expected) = columns[2..].split_at(columns.len() - 5);
+            let replicas: u32 = columns[1].parse().unwrap();
+            let mut quorum = Quorum::of((1 << replicas) - 1, columns[0].parse().unwrap());
             for event in events.iter().filter(|event| **event != ".") {
                 let index = event[1..].parse().unwrap();
                 if event.starts_with('+') { quorum.ack(index) } else { quorum.fail(index) }
             }
-            let verdict = format!("{:?}", quorum.verdict()).to_lowercase();
-            let settled = if quorum.pending() == 0 { "yes" } else { "no" };
-            assert_eq!([&*verdict, &*quorum.acked().to_string(), settled], *expected, "{line}");
+            let status = format!("{:?}", quorum.status()).to_lowercase();
+            let is_final = if quorum.pending() == 0 { "yes" } else { "no" };
+            assert_eq!([&*status, &*quorum.acked().to_string(), is_final], *expected, "{line}");
         }
     }
 
     /// Columns: each set as its replica indexes and required count, the replicas that have acknowledged, and
     /// the verdict.
-    const SETS: &str = "
+    const JOINT_TABLE: &str = "
         012:1            .   pending
         012:2            .   pending
         012:2            1   pending
@@ -361,20 +361,20 @@ mod tests {
     ";
 
     #[test]
-    fn all_sets_must_agree() {
-        let places = |digits: &str| {
+    fn a_joint_quorum_needs_a_quorum_in_every_set() {
+        let mask_of = |digits: &str| {
             digits.chars().filter_map(|digit| digit.to_digit(10)).fold(0, |mask, digit| mask | 1 << digit)
         };
-        for line in SETS.lines().map(str::trim).filter(|line| !line.is_empty()) {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            let (sets, [agreed, verdict]) = words.split_at(words.len() - 2) else { panic!("{line}") };
+        for line in JOINT_TABLE.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let columns: Vec<&str> = line.split_whitespace().collect();
+            let (sets, [acked, status]) = columns.split_at(columns.len() - 2) else { panic!("{line}") };
             let set = |set: &&str| {
                 let (digits, needed) = set.split_once(':').unwrap();
-                Quorum::of(places(digits), needed.parse().unwrap())
+                Quorum::of(mask_of(digits), needed.parse().unwrap())
             };
             let mut quorum = sets.iter().map(set).reduce(Quorum::and).unwrap();
-            (0..8).filter(|index| places(agreed) & bit(*index) != 0).for_each(|index| quorum.ack(index));
-            assert_eq!(format!("{:?}", quorum.verdict()).to_lowercase(), *verdict, "{line}");
+            (0..8).filter(|index| mask_of(acked) & bit(*index) != 0).for_each(|index| quorum.ack(index));
+            assert_eq!(format!("{:?}", quorum.status()).to_lowercase(), *status, "{line}");
         }
     }
 }

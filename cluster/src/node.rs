@@ -6,7 +6,7 @@ use std::str::FromStr;
 use gyre_storage::key::murmur3_128;
 
 /// Number of hex digits in a displayed [`NodeId`]. Redis Cluster clients expect 40.
-const SHOWN_DIGITS: usize = 40;
+const DISPLAYED_DIGITS: usize = 40;
 /// Number of those digits that are the ID itself. The rest are a checksum.
 const ID_DIGITS: usize = 16;
 
@@ -29,14 +29,14 @@ impl NodeId {
     }
 
     /// The 24-digit checksum that follows the ID in its displayed form.
-    fn check(self) -> u128 {
+    fn checksum(self) -> u128 {
         murmur3_128(&self.0.to_be_bytes()) >> 32
     }
 }
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}{:024x}", self.0, self.check())
+        write!(f, "{:016x}{:024x}", self.0, self.checksum())
     }
 }
 
@@ -57,14 +57,14 @@ impl FromStr for NodeId {
     /// Parses the 16-digit ID, or the 40-digit [`Display`](fmt::Display) form, whose checksum must match.
     fn from_str(text: &str) -> Result<NodeId, InvalidNodeId> {
         let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if !is_hex || (text.len() != ID_DIGITS && text.len() != SHOWN_DIGITS) {
+        if !is_hex || (text.len() != ID_DIGITS && text.len() != DISPLAYED_DIGITS) {
             return Err(InvalidNodeId);
         }
-        let (id, check) = text.split_at_checked(ID_DIGITS).ok_or(InvalidNodeId)?;
+        let (id, checksum) = text.split_at_checked(ID_DIGITS).ok_or(InvalidNodeId)?;
         let raw = u64::from_str_radix(id, 16).map_err(|_| InvalidNodeId)?;
         let id = NodeId::new(raw).ok_or(InvalidNodeId)?;
-        let fits = check.is_empty() || u128::from_str_radix(check, 16) == Ok(id.check());
-        if fits { Ok(id) } else { Err(InvalidNodeId) }
+        let is_valid = checksum.is_empty() || u128::from_str_radix(checksum, 16) == Ok(id.checksum());
+        if is_valid { Ok(id) } else { Err(InvalidNodeId) }
     }
 }
 
@@ -76,17 +76,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_id_is_read_back_from_both_forms(raw in 1u64..) {
+        fn every_id_parses_from_its_short_and_long_form(raw in 1u64..) {
             let id = NodeId(raw);
-            let shown = id.to_string();
-            prop_assert_eq!(shown.len(), SHOWN_DIGITS);
-            prop_assert_eq!(shown.parse::<NodeId>(), Ok(id));
-            prop_assert_eq!(shown[..ID_DIGITS].parse::<NodeId>(), Ok(id));
-            prop_assert_eq!(shown.to_uppercase().parse::<NodeId>(), Ok(id));
+            let displayed = id.to_string();
+            prop_assert_eq!(displayed.len(), DISPLAYED_DIGITS);
+            prop_assert_eq!(displayed.parse::<NodeId>(), Ok(id));
+            prop_assert_eq!(displayed[..ID_DIGITS].parse::<NodeId>(), Ok(id));
+            prop_assert_eq!(displayed.to_uppercase().parse::<NodeId>(), Ok(id));
         }
 
         #[test]
-        fn any_text_is_read_or_refused(text in ".{0,45}") {
+        fn parsing_arbitrary_text_never_panics_or_yields_zero(text in ".{0,45}") {
             if let Ok(id) = text.parse::<NodeId>() {
                 prop_assert!(id.0 != 0);
             }
@@ -94,12 +94,12 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_id_is_refused() {
-        let shown = NodeId(0xfeed).to_string();
-        let mut mistyped = shown.clone().into_bytes();
+    fn a_mistyped_id_is_rejected() {
+        let displayed = NodeId(0xfeed).to_string();
+        let mut mistyped = displayed.clone().into_bytes();
         mistyped[3] = b'7';
         assert_eq!(String::from_utf8(mistyped).unwrap().parse::<NodeId>(), Err(InvalidNodeId));
-        for text in ["", "1", "+00000000000000f", "0000000000000000", "000000000000000g", &shown[..39]] {
+        for text in ["", "1", "+00000000000000f", "0000000000000000", "000000000000000g", &displayed[..39]] {
             assert_eq!(text.parse::<NodeId>(), Err(InvalidNodeId), "{text}");
         }
     }

@@ -3,8 +3,8 @@
 use gyre_storage::{KeyCount, LiveKey, Record, Version};
 
 use crate::message::RequestId;
-use crate::modify::{ModifyError, ModifyReply};
 use crate::node::NodeId;
+use crate::rmw::{RmwError, RmwReply};
 
 /// The result of an operation. Every started operation ends with exactly one outcome.
 #[derive(Clone, Debug, PartialEq)]
@@ -15,10 +15,10 @@ pub enum Outcome {
     /// [`Record::view`]).
     Record(Record),
     /// A read-modify-write succeeded.
-    Modified(ModifyReply),
+    Modified(RmwReply),
     /// A read-modify-write failed on the value that it read, such as a non-integer or an overflow. Nothing
     /// was written.
-    Refused(ModifyError),
+    Rejected(RmwError),
     /// A transaction committed, and all of its writes are applied.
     Committed,
     /// A transaction aborted without effect, because its reads were stale or other transactions had locked
@@ -26,7 +26,7 @@ pub enum Outcome {
     Stale {
         /// Identifies the locks that remain reserved for the retry for a while, and gives the retry priority
         /// over younger transactions. To give up, commit an empty transaction under this ID.
-        held: RequestId,
+        retry_id: RequestId,
         /// Whether other replicas are ahead of this node, so that the retry must read at the client's read
         /// level.
         is_behind: bool,
@@ -37,7 +37,7 @@ pub enum Outcome {
         keys: Vec<LiveKey>,
         /// Keys that only some of the queried replicas have, or on which they differ. A read must resolve
         /// each.
-        doubtful: Vec<Vec<u8>>,
+        unresolved: Vec<Vec<u8>>,
         /// The position prefix at which the next page begins, or `None` at the end of the requested range.
         next: Option<u64>,
     },
@@ -49,7 +49,7 @@ pub enum Outcome {
     /// nothing to hand off.
     Replayed(Record),
     /// Each node's reply to [`Coordinator::send_rpc`](crate::coordinator::Coordinator::send_rpc).
-    Told(Vec<(NodeId, Vec<u8>)>),
+    RpcReplies(Vec<(NodeId, Vec<u8>)>),
     /// The operation failed.
     Failed(Failure),
 }
@@ -58,9 +58,9 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaState {
     /// The replica's record of the key.
-    Holds(Record),
+    Record(Record),
     /// The replica is down or did not reply in time.
-    Silent,
+    Unresponsive,
 }
 
 /// Why an operation failed. The variants differ in what the caller may do next.
@@ -76,13 +76,13 @@ pub enum Failure {
     },
     /// Too many replicas have full disks. Nothing was sent. Reads and deletions still work.
     #[error(
-        "MISCONF the disk is full: needed {needed} replicas with free space, found {taking}. Reads and deletions still work. \
+        "MISCONF the disk is full: needed {needed} replicas with free space, found {with_space}. Reads and deletions still work. \
          Writes resume when space is freed (see disk-reserve)"
     )]
     DiskFull {
         /// Number of replicas that must accept the write.
         needed: usize,
-        taking: usize,
+        with_space: usize,
     },
     /// Too few replicas replied in time, or too many failed after the request was sent. A write may have been
     /// applied.
@@ -95,15 +95,15 @@ pub enum Failure {
     },
     /// The node has just started and has not yet checked its clock against its peers. Nothing was sent.
     #[error("UNAVAILABLE this node has not yet checked its clock against its peers, try again")]
-    ClockUnsettled,
+    ClockUnverified,
     /// The key holds a large collection that is not in memory, and the reader [chose not to
     /// wait](gyre_storage::Projection::WholeIfReady) for it.
     #[error("ERR the collection is large and not in memory")]
-    Large,
+    LargeCollection,
     /// No replica was ready to act as primary for a read-modify-write, because a node has just started or
     /// failed, or the ring is changing. Nothing was done.
     #[error("UNAVAILABLE no replica is ready to act as primary for this key, try again")]
-    NobodyLeads,
+    NoPrimary,
     /// An interrupted transaction on the key is in doubt, and too few of its acceptors are reachable. Nothing
     /// was done.
     #[error(

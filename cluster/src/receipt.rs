@@ -36,11 +36,11 @@ pub struct Receipt {
 
 impl Receipt {
     /// The receipt of a write that may have been applied, but that no replica is known to hold.
-    pub const UNKNOWN: Receipt = Receipt::settled(0);
+    pub const UNKNOWN: Receipt = Receipt::finalized(0);
 
     /// A receipt whose count is final.
     #[must_use]
-    pub const fn settled(acked: u8) -> Receipt {
+    pub const fn finalized(acked: u8) -> Receipt {
         Receipt { acked, pending: None }
     }
 
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn only_receipts_of_one_ledger_stay_pending_when_merged() {
         assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 1, 3, 4)), pending(1, 1, 3, 9));
-        assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 2, 3, 4)), Receipt::settled(1));
-        assert_eq!(pending(2, 1, 9, 9).merge(Receipt::settled(3)), Receipt::settled(2));
+        assert_eq!(pending(2, 1, 9, 9).merge(pending(1, 2, 3, 4)), Receipt::finalized(1));
+        assert_eq!(pending(2, 1, 9, 9).merge(Receipt::finalized(3)), Receipt::finalized(2));
     }
 }

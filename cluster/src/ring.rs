@@ -31,7 +31,7 @@ pub const VNODES_DEFAULT: u32 = 150;
 pub const VNODES_MAX: u32 = 4_096;
 /// Maximum length of a preference list, including the future owners during a ring transition. Replica indexes
 /// are stored as the bits of a byte.
-pub const PLACES_MAX: usize = 8;
+pub const PREFERENCE_LIST_LEN_MAX: usize = 8;
 
 /// The attributes of a member that determine its position on the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,14 +43,14 @@ pub struct RingMember {
     /// Its weight, capped at [`VNODES_MAX`]. A member with 0 vnodes owns nothing.
     pub vnodes: u32,
     /// The node ID from which its tokens are derived: its own, or that of a node that it replaced.
-    pub tokens: NodeId,
+    pub token_source: NodeId,
 }
 
 impl RingMember {
     /// Creates a member with its own rack and its own tokens.
     #[must_use]
     pub fn new(id: NodeId, vnodes: u32) -> RingMember {
-        RingMember { id, rack: None, vnodes, tokens: id }
+        RingMember { id, rack: None, vnodes, token_source: id }
     }
 }
 
@@ -134,7 +134,7 @@ pub struct Ring {
     starts: Vec<u32>,
     /// For each slot, the index of its preference list. Slots share few distinct lists, so this indirection
     /// keeps the table small enough for the CPU cache.
-    list_of: Vec<u16>,
+    list_index: Vec<u16>,
     /// The distinct preference lists, concatenated.
     lists: Vec<NodeId>,
     /// The location of each list in `lists`.
@@ -147,14 +147,14 @@ pub struct Ring {
 struct Span {
     start: u32,
     end: u32,
-    places: Places,
+    masks: OwnerMasks,
 }
 
 /// The owners within a preference list, as bitmasks of replica indexes.
 ///
 /// A request needs a quorum of `old` and, during a ring transition, also a quorum of `new`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Places {
+pub struct OwnerMasks {
     /// The owners in the current ring.
     pub old: u8,
     /// The owners in the next ring, or 0 if there is no transition.
@@ -176,12 +176,12 @@ impl Ring {
         }
         let ids: Vec<NodeId> = by_id.keys().copied().collect();
         let racks = rack_numbers(by_id.values().copied());
-        let vnodes = place(by_id.values().copied());
+        let vnodes = place_vnodes(by_id.values().copied());
         let list_len = replication_factor.min(ids.len());
         let starts = starts(&vnodes);
-        let (list_of, lists, spans) = (Vec::new(), Vec::new(), Vec::new());
-        let mut ring = Ring { members: ids, starts, vnodes, list_of, lists, spans, list_len };
-        ring.make_lists(&racks);
+        let (list_index, lists, spans) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ring = Ring { members: ids, starts, vnodes, list_index, lists, spans, list_len };
+        ring.build_lists(&racks);
         ring
     }
 
@@ -202,18 +202,18 @@ impl Ring {
     /// The replicas of `slot` in the current ring, primary first, without future owners.
     #[must_use]
     pub fn owners(&self, slot: Slot) -> &[NodeId] {
-        let owners = self.places(slot).old.count_ones() as usize;
+        let owners = self.owner_masks(slot).old.count_ones() as usize;
         self.replicas(slot).get(..owners).unwrap_or_default()
     }
 
     /// The old and new owners within the preference list of `slot`.
     #[must_use]
-    pub fn places(&self, slot: Slot) -> Places {
-        self.span(slot).map_or(Places { old: 0, new: 0 }, |span| span.places)
+    pub fn owner_masks(&self, slot: Slot) -> OwnerMasks {
+        self.span(slot).map_or(OwnerMasks { old: 0, new: 0 }, |span| span.masks)
     }
 
     fn span(&self, slot: Slot) -> Option<&Span> {
-        self.spans.get(usize::from(*self.list_of.get(usize::from(slot))?))
+        self.spans.get(usize::from(*self.list_index.get(usize::from(slot))?))
     }
 
     /// The first node of the preference list of `slot`; `None` without members.
@@ -231,8 +231,8 @@ impl Ring {
     /// The fallbacks for unreachable replicas of `slot`: all other members, in clockwise order.
     pub fn fallbacks(&self, slot: Slot) -> impl Iterator<Item = NodeId> + '_ {
         let mut seen: BTreeSet<NodeId> = self.replicas(slot).iter().copied().collect();
-        let wanted = self.members.len() - seen.len();
-        self.walk(slot).filter(move |&(_, node)| seen.insert(node)).map(|(_, node)| node).take(wanted)
+        let count = self.members.len() - seen.len();
+        self.walk(slot).filter(move |&(_, node)| seen.insert(node)).map(|(_, node)| node).take(count)
     }
 
     /// The members that have vnodes, sorted by ID.
@@ -280,12 +280,12 @@ impl Ring {
         owned
     }
 
-    fn runs(&self, alike: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
+    fn runs(&self, is_same: impl Fn(&[NodeId], &[NodeId]) -> bool) -> Vec<SlotRange<'_>> {
         let mut runs: Vec<SlotRange<'_>> = Vec::new();
         for slot in 0..SLOTS {
             let replicas = self.replicas(slot);
             match runs.last_mut() {
-                Some(run) if alike(run.replicas, replicas) => run.last = slot,
+                Some(run) if is_same(run.replicas, replicas) => run.last = slot,
                 _ if replicas.is_empty() => {}
                 _ => runs.push(SlotRange { first: slot, last: slot, replicas }),
             }
@@ -305,64 +305,64 @@ impl Ring {
     }
 
     /// Computes the preference lists of all slots, storing each distinct list once.
-    fn make_lists(&mut self, racks: &[u32]) {
+    fn build_lists(&mut self, racks: &[u32]) {
         let racks_total = racks.iter().collect::<BTreeSet<_>>().len();
         let mut numbers: BTreeMap<Vec<NodeId>, u16> = BTreeMap::new();
         for slot in 0..SLOTS {
             let list = self.list(slot, racks, racks_total.min(self.list_len));
-            let places = Places { old: first_places(list.len()), new: 0 };
+            let masks = OwnerMasks { old: prefix_mask(list.len()), new: 0 };
             let number = match numbers.get(&list) {
                 Some(&number) => number,
                 None => {
-                    let number = self.add_list(&list, places);
+                    let number = self.add_list(&list, masks);
                     numbers.insert(list, number);
                     number
                 }
             };
-            self.list_of.push(number);
+            self.list_index.push(number);
         }
     }
 
     /// Adds a preference list and returns its index.
-    fn add_list(&mut self, list: &[NodeId], places: Places) -> u16 {
+    fn add_list(&mut self, list: &[NodeId], masks: OwnerMasks) -> u16 {
         // These cannot overflow: there are at most 2^14 lists, one per slot, each with at most 8 nodes.
         let number = u16::try_from(self.spans.len()).unwrap_or(u16::MAX);
         let start = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
         self.lists.extend(list);
         let end = u32::try_from(self.lists.len()).unwrap_or(u32::MAX);
-        self.spans.push(Span { start, end, places });
+        self.spans.push(Span { start, end, masks });
         number
     }
 
     /// Computes the preference list of `slot`: the first clockwise node of each of `racks_needed` distinct
     /// racks, then the skipped and following nodes in clockwise order.
-    fn list(&self, slot: Slot, racks: &[u32], racks_wanted: usize) -> Vec<NodeId> {
-        let (mut chosen, mut racks_seen, mut passed) = (Vec::new(), Vec::new(), Vec::new());
+    fn list(&self, slot: Slot, racks: &[u32], racks_needed: usize) -> Vec<NodeId> {
+        let (mut chosen, mut racks_seen, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
         for (member, node) in self.walk(slot) {
-            if chosen.contains(&node) || passed.contains(&node) {
+            if chosen.contains(&node) || skipped.contains(&node) {
                 continue;
             }
             match racks.get(member) {
-                Some(rack) if !racks_seen.contains(rack) && racks_seen.len() < racks_wanted => {
+                Some(rack) if !racks_seen.contains(rack) && racks_seen.len() < racks_needed => {
                     racks_seen.push(*rack);
                     chosen.push(node);
                 }
-                _ => passed.push(node),
+                _ => skipped.push(node),
             }
-            let racks_left = racks_wanted - racks_seen.len();
-            if racks_left == 0 && chosen.len() + passed.len() >= self.list_len {
+            let racks_left = racks_needed - racks_seen.len();
+            if racks_left == 0 && chosen.len() + skipped.len() >= self.list_len {
                 break;
             }
         }
-        chosen.extend(passed);
+        chosen.extend(skipped);
         chosen.truncate(self.list_len);
         chosen
     }
 }
 
 /// A bitmask of the first `count` replica indexes, at most eight.
-fn first_places(count: usize) -> u8 {
-    (0..count).fold(0, |places, index| places | bit(index))
+fn prefix_mask(count: usize) -> u8 {
+    (0..count).fold(0, |mask, index| mask | bit(index))
 }
 
 /// Assigns each member a rack number. Members without a rack get a unique one.
@@ -380,13 +380,13 @@ fn rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
 
 /// The vnodes of `members`, sorted by token. Token `i` is `murmur3_x64_128(member.tokens ‖ i)`, both
 /// big-endian (u64, u32).
-fn place<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode> {
+fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode> {
     let mut vnodes = Vec::new();
     for (member, index) in members.zip(0u32..) {
         for i in 0..member.vnodes.min(VNODES_MAX) {
             let mut seed = [0u8; 12];
             let (id, number) = seed.split_at_mut(8);
-            id.copy_from_slice(&member.tokens.0.to_be_bytes());
+            id.copy_from_slice(&member.token_source.0.to_be_bytes());
             number.copy_from_slice(&i.to_be_bytes());
             vnodes.push(Vnode { token: murmur3_128(&seed), member: index });
         }

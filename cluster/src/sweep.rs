@@ -3,7 +3,7 @@
 //! Once per interval, a pass processes the due entries of the expiry index ([`gyre_storage::Store::sweep`])
 //! in bounded steps. After each step the sweeper pauses in proportion to the step's duration, like Garage's
 //! tranquilizer (`background/tranquilizer.rs`), so it backs off when the disk or CPU is busy. Here the
-//! proportion drops from [`REST_MAX`] to zero as the sweeper falls behind. A burst of expirations may take
+//! proportion drops from [`PAUSE_FACTOR_MAX`] to zero as the sweeper falls behind. A burst of expirations may take
 //! minutes to clear, since readers never see expired rows. But space must still be reclaimed if rows keep
 //! expiring faster than a throttled sweeper can remove them.
 //!
@@ -26,17 +26,17 @@ pub const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 /// a step's batch.
 pub const STEP_ENTRIES: usize = 64;
 /// The pause after a step when there is no lag, as a multiple of the step's duration.
-pub const REST_MAX: f64 = 9.0;
+pub const PAUSE_FACTOR_MAX: f64 = 9.0;
 /// The lag at which the sweeper stops pausing.
 pub const LAG_MAX: Duration = Duration::from_secs(600);
 /// Maximum pause, even after a step that was delayed by a stalled disk.
-const REST_LIMIT: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Polling interval while a step is running.
-const WAIT_RUNNING: Duration = Duration::from_secs(1);
+const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with [`Sweeper::on_step_done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sweep {
+pub struct SweepRequest {
     pub pass: SweepPass,
     /// Only rows that expired by this time are swept.
     pub until: UnixMillis,
@@ -72,9 +72,9 @@ enum Phase {
     /// Waiting for the next pass.
     Idle { until: MonoMicros },
     /// Between two steps of the pass that began at `started_at`.
-    Resting { until: MonoMicros, begun: MonoMicros, pass: SweepPass },
+    Paused { until: MonoMicros, started_at: MonoMicros, pass: SweepPass },
     /// A step is running.
-    Running { begun: MonoMicros, deadline: UnixMillis },
+    Running { started_at: MonoMicros, deadline: UnixMillis },
 }
 
 impl Sweeper {
@@ -95,21 +95,23 @@ impl Sweeper {
     }
 
     /// The step to run now, if one is due.
-    pub fn step(&mut self, now: Now) -> Option<Sweep> {
-        let (begun, pass) = match &mut self.phase {
+    pub fn step(&mut self, now: Now) -> Option<SweepRequest> {
+        let (started_at, pass) = match &mut self.phase {
             Phase::Idle { until } if *until <= now.mono => (now.mono, SweepPass::default()),
-            Phase::Resting { until, begun, pass } if *until <= now.mono => (*begun, std::mem::take(pass)),
+            Phase::Paused { until, started_at, pass } if *until <= now.mono => {
+                (*started_at, std::mem::take(pass))
+            }
             _ => return None,
         };
         let until = UnixMillis(now.wall.0.saturating_sub(self.drift_ms));
-        self.phase = Phase::Running { begun, deadline: until };
-        Some(Sweep { pass, until, limit: STEP_ENTRIES })
+        self.phase = Phase::Running { started_at, deadline: until };
+        Some(SweepRequest { pass, until, limit: STEP_ENTRIES })
     }
 
     /// Reports the `result` of a step, or `None` if it failed, and its duration.
-    pub fn swept(&mut self, now: MonoMicros, took: Duration, result: Option<SweepStep>) {
-        let Phase::Running { begun, deadline } = self.phase else { return };
-        let next_pass = Phase::Idle { until: (begun + self.interval).max(now) };
+    pub fn on_step_done(&mut self, now: MonoMicros, elapsed: Duration, result: Option<SweepStep>) {
+        let Phase::Running { started_at, deadline } = self.phase else { return };
+        let next_pass = Phase::Idle { until: (started_at + self.interval).max(now) };
         let Some(step) = result else {
             self.phase = Phase::Idle { until: now + self.interval };
             return;
@@ -120,7 +122,7 @@ impl Sweeper {
         let lag_ms = step.oldest.map_or(0, |oldest| deadline.0.saturating_sub(oldest.0));
         self.status.lag_ms = if step.next.is_some() { lag_ms } else { 0 };
         self.phase = match step.next {
-            Some(pass) => Phase::Resting { until: now + rest(took, lag_ms), begun, pass },
+            Some(pass) => Phase::Paused { until: now + pause_after(elapsed, lag_ms), started_at, pass },
             None => next_pass,
         };
     }
@@ -128,8 +130,8 @@ impl Sweeper {
     /// How long to wait before calling [`step`](Sweeper::step) again, unless a running step finishes first.
     pub fn wait(&self, now: MonoMicros) -> Duration {
         match &self.phase {
-            Phase::Idle { until } | Phase::Resting { until, .. } => until.since(now),
-            Phase::Running { .. } => WAIT_RUNNING,
+            Phase::Idle { until } | Phase::Paused { until, .. } => until.since(now),
+            Phase::Running { .. } => RUNNING_POLL_INTERVAL,
         }
     }
 
@@ -140,24 +142,24 @@ impl Sweeper {
 }
 
 /// The pause after a step of duration `elapsed`, at a lag of `lag_ms`.
-fn rest(took: Duration, lag_ms: u64) -> Duration {
+fn pause_after(elapsed: Duration, lag_ms: u64) -> Duration {
     let lag = Duration::from_millis(lag_ms).min(LAG_MAX);
-    let share = 1.0 - lag.as_secs_f64() / LAG_MAX.as_secs_f64();
-    took.mul_f64(REST_MAX * share).min(REST_LIMIT)
+    let fraction = 1.0 - lag.as_secs_f64() / LAG_MAX.as_secs_f64();
+    elapsed.mul_f64(PAUSE_FACTOR_MAX * fraction).min(PAUSE_MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const DRIFT: u64 = 500;
+    const DRIFT_MS: u64 = 500;
 
     fn at(ms: u64) -> Now {
         Now { mono: MonoMicros(ms * 1_000), wall: UnixMillis(1_000_000 + ms) }
     }
 
     fn sweeper() -> Sweeper {
-        Sweeper::new(SWEEP_INTERVAL_DEFAULT, DRIFT, at(0).mono)
+        Sweeper::new(SWEEP_INTERVAL_DEFAULT, DRIFT_MS, at(0).mono)
     }
 
     /// The result of a step whose oldest entry expired at `oldest`, on the time scale of [`at`].
@@ -173,30 +175,34 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_begins_once_in_an_interval_and_leaves_the_drift_out() {
+    fn a_pass_starts_once_per_interval_and_allows_for_clock_drift() {
         let mut sweeper = sweeper();
         assert_eq!(sweeper.step(at(9_999)), None);
         assert_eq!(sweeper.wait(at(9_999).mono), Duration::from_millis(1));
         let sweep = sweeper.step(at(10_000)).unwrap();
         assert_eq!((sweep.until, sweep.limit), (UnixMillis(1_009_500), STEP_ENTRIES));
         assert_eq!(sweeper.step(at(12_000)), None, "one step at a time");
-        sweeper.swept(at(12_000).mono, Duration::from_secs(2), result(9_000, false));
-        assert_eq!(sweeper.wait(at(12_000).mono), Duration::from_secs(8), "the interval is measured between the starts of passes");
+        sweeper.on_step_done(at(12_000).mono, Duration::from_secs(2), result(9_000, false));
+        assert_eq!(
+            sweeper.wait(at(12_000).mono),
+            Duration::from_secs(8),
+            "the interval is measured between the starts of passes"
+        );
         assert!(sweeper.step(at(20_000)).is_some());
         let SweepStatus { due, swept, bytes_freed, lag_ms } = sweeper.status();
         assert_eq!((due, swept, bytes_freed, lag_ms), (10, 8, 100, 0));
     }
 
     #[test]
-    fn rests_follow_the_steps_and_vanish_with_the_lag() {
-        let took = Duration::from_millis(2);
+    fn pauses_are_proportional_to_step_duration_and_shrink_as_lag_grows() {
+        let elapsed = Duration::from_millis(2);
         for (lag_ms, expected_ms) in [(0, 18), (300_000, 9), (600_000, 0), (9_000_000, 0)] {
-            assert_eq!(rest(took, lag_ms), Duration::from_millis(expected_ms));
+            assert_eq!(pause_after(elapsed, lag_ms), Duration::from_millis(expected_ms));
         }
-        assert_eq!(rest(Duration::from_secs(60), 0), REST_LIMIT);
+        assert_eq!(pause_after(Duration::from_secs(60), 0), PAUSE_MAX);
         let mut sweeper = sweeper();
         sweeper.step(at(310_500)).unwrap();
-        sweeper.swept(at(310_502).mono, took, result(10_000, true));
+        sweeper.on_step_done(at(310_502).mono, elapsed, result(10_000, true));
         assert_eq!(sweeper.status().lag_ms, 300_000);
         assert_eq!(sweeper.wait(at(310_502).mono), Duration::from_millis(9));
         assert_eq!(sweeper.step(at(310_510)), None);
@@ -204,18 +210,18 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_that_takes_longer_than_the_interval_is_followed_at_once() {
+    fn the_next_pass_starts_immediately_if_a_pass_exceeds_the_interval() {
         let mut sweeper = sweeper();
         sweeper.step(at(10_000)).unwrap();
-        sweeper.swept(at(25_000).mono, Duration::from_millis(1), result(0, false));
+        sweeper.on_step_done(at(25_000).mono, Duration::from_millis(1), result(0, false));
         assert_eq!(sweeper.wait(at(25_000).mono), Duration::ZERO);
     }
 
     #[test]
-    fn a_failed_step_is_left_alone_for_an_interval() {
+    fn a_failed_step_is_retried_after_one_interval() {
         let mut sweeper = sweeper();
         sweeper.step(at(10_000)).unwrap();
-        sweeper.swept(at(11_000).mono, Duration::from_secs(1), None);
+        sweeper.on_step_done(at(11_000).mono, Duration::from_secs(1), None);
         assert_eq!(sweeper.step(at(20_999)), None);
         assert!(sweeper.step(at(21_000)).is_some());
     }

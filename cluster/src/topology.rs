@@ -1,7 +1,7 @@
 //! The topology: the cluster's membership and metadata, replicated to every node as a state-based CRDT.
 //!
 //! Merging keeps the latest [plan](Plan), which the owners decide by Paxos. It also keeps the greatest entry,
-//! [operator directive](Order) and [expiry](Lapse) of each member, and the greatest flush version of each
+//! [operator directive](Directive) and [expiry](MemberExpiry) of each member, and the greatest flush version of each
 //! database. Merging is therefore commutative, associative and idempotent: nodes that have received the same
 //! topologies agree, regardless of order.
 //!
@@ -21,9 +21,9 @@
 //! field.
 
 mod databases;
-mod lapse;
+mod directive;
+mod expiry;
 mod member;
-mod order;
 mod plan;
 
 use std::collections::BTreeMap;
@@ -33,10 +33,10 @@ use gyre_storage::key::murmur3_128;
 use gyre_storage::{Hlc, Version};
 
 pub use self::databases::Databases;
-pub use self::lapse::Lapse;
+pub use self::directive::{Directive, Directives};
+pub use self::expiry::MemberExpiry;
 pub use self::member::{Endpoint, HOST_BYTES_MAX, LABEL_BYTES_MAX, Member, MemberState};
-pub use self::order::{Order, Orders};
-pub use self::plan::{Change, Layout, Plan, Rings, Share, Step};
+pub use self::plan::{Layout, OwnerShare, Plan, RingChange, Rings, TransitionPhase};
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_text};
 
@@ -61,33 +61,33 @@ pub struct Topology {
     /// All current and former members.
     pub members: BTreeMap<NodeId, Member>,
     /// Operator directives: the desired state of the ring.
-    pub orders: Orders,
+    pub directives: Directives,
     /// The flush version of each flushed database. Rows at or below it are deleted.
-    pub horizons: BTreeMap<u8, Version>,
+    pub flush_versions: BTreeMap<u8, Version>,
     /// The members that have expired at some time.
-    pub lapses: BTreeMap<NodeId, Lapse>,
+    pub expiries: BTreeMap<NodeId, MemberExpiry>,
 }
 
 /// The parts of a topology that a merge or update changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Changed {
+pub struct TopologyChanges {
     /// A member's entry, such as its address or incarnation.
     pub members: bool,
     /// The plan.
     pub plan: bool,
     /// An operator directive.
-    pub orders: bool,
+    pub directives: bool,
     /// A flush version.
-    pub horizons: bool,
+    pub flush_versions: bool,
     /// A member's expiry.
-    pub lapses: bool,
+    pub expiries: bool,
 }
 
-impl Changed {
+impl TopologyChanges {
     /// Whether anything changed. If so, the caller must persist and propagate the topology.
     #[must_use]
     pub const fn any(self) -> bool {
-        self.members || self.plan || self.orders || self.horizons || self.lapses
+        self.members || self.plan || self.directives || self.flush_versions || self.expiries
     }
 }
 
@@ -116,7 +116,7 @@ pub enum TopologyError {
     TooManyMembers,
     /// A node requested admission under the ID of a member that has left.
     #[error("node {id} has left the cluster; it needs a new node ID to rejoin")]
-    IdTaken {
+    IdAlreadyUsed {
         /// The node ID.
         id: NodeId,
     },
@@ -152,7 +152,7 @@ impl From<Malformed> for TopologyError {
 impl Topology {
     /// Creates the initial topology of a cluster, in which `members` own the ring.
     #[must_use]
-    pub fn form(
+    pub fn bootstrap(
         cluster_id: u128,
         cluster_name: &str,
         replication_factor: u8,
@@ -160,22 +160,22 @@ impl Topology {
     ) -> Topology {
         let members: BTreeMap<NodeId, Member> =
             members.into_iter().map(|member| (member.id, member)).collect();
-        let share = |member: &Member| Share {
-            disk: member.disk,
+        let share = |member: &Member| OwnerShare {
+            disk_id: member.disk_id,
             rack: member.rack.clone(),
             vnodes: member.vnodes,
-            tokens: member.id,
+            token_source: member.id,
         };
         let owners = members.values().filter(|member| member.vnodes > 0);
         let owners = owners.map(|member| (member.id, share(member))).collect();
         Topology {
             cluster_id,
             cluster_name: cluster_name.to_owned(),
-            plan: Plan::form(Layout { replication_factor, owners }),
+            plan: Plan::initial(Layout { replication_factor, owners }),
             members,
-            orders: Orders::default(),
-            horizons: BTreeMap::new(),
-            lapses: BTreeMap::new(),
+            directives: Directives::default(),
+            flush_versions: BTreeMap::new(),
+            expiries: BTreeMap::new(),
         }
     }
 
@@ -185,25 +185,25 @@ impl Topology {
     /// # Errors
     /// If `other` has a different cluster ID or name, or the result would have too many members. Nothing
     /// changes in that case.
-    pub fn merge(&mut self, other: &Topology) -> Result<Changed, TopologyError> {
+    pub fn merge(&mut self, other: &Topology) -> Result<TopologyChanges, TopologyError> {
         self.check_same_cluster(other)?;
         let added = other.members.keys().filter(|id| !self.members.contains_key(id)).count();
         if self.members.len() + added > MEMBERS_MAX {
             return Err(TopologyError::TooManyMembers);
         }
-        let mut changed = Changed { plan: other.plan > self.plan, ..Changed::default() };
+        let mut changed = TopologyChanges { plan: other.plan > self.plan, ..TopologyChanges::default() };
         if changed.plan {
             self.plan.clone_from(&other.plan);
         }
-        changed.orders = self.orders.merge(&other.orders);
+        changed.directives = self.directives.merge(&other.directives);
         for member in other.members.values() {
-            self.put(member, &mut changed);
+            self.merge_member(member, &mut changed);
         }
-        for (&db, &horizon) in &other.horizons {
-            changed.horizons |= self.raise_horizon(db, horizon);
+        for (&db, &flush_version) in &other.flush_versions {
+            changed.flush_versions |= self.raise_flush_version(db, flush_version);
         }
-        for (&id, &lapse) in &other.lapses {
-            changed.lapses |= self.put_lapse(id, lapse);
+        for (&id, &expiry) in &other.expiries {
+            changed.expiries |= self.merge_expiry(id, expiry);
         }
         Ok(changed)
     }
@@ -216,26 +216,26 @@ impl Topology {
     /// incarnation with writes from the lost disk.
     ///
     /// # Errors
-    /// [`TopologyError::IdTaken`] if a member with this ID has left. Also [`TopologyError::TooManyMembers`]
+    /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left. Also [`TopologyError::TooManyMembers`]
     /// and [`TopologyError::InvalidMember`].
-    pub fn admit(&mut self, member: &Member) -> Result<Changed, TopologyError> {
+    pub fn admit(&mut self, member: &Member) -> Result<TopologyChanges, TopologyError> {
         let id = member.id;
         if !member.is_valid() {
             return Err(TopologyError::InvalidMember { id });
         }
-        let known = self.members.get(&id).map(|known| known.incarnation);
+        let existing = self.members.get(&id).map(|existing| existing.incarnation);
         match self.state(id) {
-            Some(MemberState::Left) => return Err(TopologyError::IdTaken { id }),
-            Some(MemberState::Active | MemberState::Leaving) if Some(member.incarnation) <= known => {
-                return Ok(Changed::default());
+            Some(MemberState::Left) => return Err(TopologyError::IdAlreadyUsed { id }),
+            Some(MemberState::Active | MemberState::Leaving) if Some(member.incarnation) <= existing => {
+                return Ok(TopologyChanges::default());
             }
             None if self.members.len() >= MEMBERS_MAX => return Err(TopologyError::TooManyMembers),
             _ => {}
         }
-        let mut changed = Changed::default();
+        let mut changed = TopologyChanges::default();
         // The node's disk is empty, so it gets a new disk ID.
-        self.put(&Member { disk: member.incarnation, ..member.clone() }, &mut changed);
-        changed.lapses = self.return_empty(id, member.incarnation);
+        self.merge_member(&Member { disk_id: member.incarnation, ..member.clone() }, &mut changed);
+        changed.expiries = self.rejoin_empty(id, member.incarnation);
         Ok(changed)
     }
 
@@ -244,52 +244,53 @@ impl Topology {
     ///
     /// # Errors
     /// [`TopologyError::NotAMember`], [`TopologyError::InvalidMember`].
-    pub fn renew(&mut self, current: &Member) -> Result<Changed, TopologyError> {
+    pub fn renew(&mut self, current: &Member) -> Result<TopologyChanges, TopologyError> {
         if !current.is_valid() {
             return Err(TopologyError::InvalidMember { id: current.id });
         }
-        let Some(known) = self.members.get(&current.id) else {
+        let Some(existing) = self.members.get(&current.id) else {
             return Err(TopologyError::NotAMember { id: current.id });
         };
-        let (incarnation, disk) = (current.incarnation.max(known.incarnation), current.disk.max(known.disk));
-        let is_same_process = incarnation == known.incarnation;
-        let revision = if is_same_process { known.revision } else { 0 };
-        let mut renewed = Member { incarnation, disk, revision, ..current.clone() };
-        if is_same_process && renewed != *known {
+        let (incarnation, disk_id) =
+            (current.incarnation.max(existing.incarnation), current.disk_id.max(existing.disk_id));
+        let is_same_process = incarnation == existing.incarnation;
+        let revision = if is_same_process { existing.revision } else { 0 };
+        let mut renewed = Member { incarnation, disk_id, revision, ..current.clone() };
+        if is_same_process && renewed != *existing {
             renewed.revision += 1;
         }
-        let mut changed = Changed::default();
-        self.put(&renewed, &mut changed);
+        let mut changed = TopologyChanges::default();
+        self.merge_member(&renewed, &mut changed);
         Ok(changed)
     }
 
     /// Raises the flush version of database `db` to `flush_version`. Returns whether it changed.
-    pub fn raise_horizon(&mut self, db: u8, horizon: Version) -> bool {
-        let is_behind = self.horizon(db) < horizon;
+    pub fn raise_flush_version(&mut self, db: u8, flush_version: Version) -> bool {
+        let is_behind = self.flush_version(db) < flush_version;
         if is_behind {
-            self.horizons.insert(db, horizon);
+            self.flush_versions.insert(db, flush_version);
         }
         is_behind
     }
 
     /// Raises the flush version of each of `databases` to `flush_version`.
-    pub fn raise_horizons(&mut self, databases: Databases, horizon: Version) {
+    pub fn raise_flush_versions(&mut self, databases: Databases, flush_version: Version) {
         for db in databases.iter() {
-            self.raise_horizon(db, horizon);
+            self.raise_flush_version(db, flush_version);
         }
     }
 
     /// The flush version of database `db`, or [`Version::ZERO`] if it was never flushed.
     #[must_use]
-    pub fn horizon(&self, db: u8) -> Version {
-        self.horizons.get(&db).copied().unwrap_or_default()
+    pub fn flush_version(&self, db: u8) -> Version {
+        self.flush_versions.get(&db).copied().unwrap_or_default()
     }
 
     /// The flush versions, indexed by database, up to the highest database that was flushed.
     #[must_use]
-    pub fn horizons_by_database(&self) -> Vec<Version> {
-        let last = self.horizons.keys().next_back().copied();
-        last.map_or_else(Vec::new, |last| (0..=last).map(|db| self.horizon(db)).collect())
+    pub fn flush_versions_by_database(&self) -> Vec<Version> {
+        let last = self.flush_versions.keys().next_back().copied();
+        last.map_or_else(Vec::new, |last| (0..=last).map(|db| self.flush_version(db)).collect())
     }
 
     /// A hash of the whole topology, equal on nodes that agree.
@@ -308,15 +309,15 @@ impl Topology {
         out.extend_from_slice(&self.plan.encode());
         put_count(&mut out, self.members.len());
         self.members.values().for_each(|member| member.encode(&mut out));
-        self.orders.encode(&mut out);
-        put_count(&mut out, self.horizons.len());
-        for (db, horizon) in &self.horizons {
+        self.directives.encode(&mut out);
+        put_count(&mut out, self.flush_versions.len());
+        for (db, flush_version) in &self.flush_versions {
             out.push(*db);
-            out.extend_from_slice(&horizon.hlc.0.to_le_bytes());
-            out.extend_from_slice(&horizon.node.to_le_bytes());
+            out.extend_from_slice(&flush_version.hlc.0.to_le_bytes());
+            out.extend_from_slice(&flush_version.node.to_le_bytes());
         }
-        put_count(&mut out, self.lapses.len());
-        self.lapses.iter().for_each(|(&id, lapse)| lapse.encode(id, &mut out));
+        put_count(&mut out, self.expiries.len());
+        self.expiries.iter().for_each(|(&id, expiry)| expiry.encode(id, &mut out));
         out
     }
 
@@ -333,25 +334,25 @@ impl Topology {
         let (cluster_id, cluster_name) = (reader.u128()?, reader.text(CLUSTER_NAME_BYTES_MAX)?);
         let plan = Plan::read(&mut reader)?;
         let members = reader.list(MEMBERS_MAX, Member::decode)?;
-        let orders = Orders::decode(&mut reader)?;
-        let horizons = reader.list(256, |reader| {
+        let directives = Directives::decode(&mut reader)?;
+        let flush_versions = reader.list(256, |reader| {
             Ok((reader.u8()?, Version { hlc: Hlc(reader.u64()?), node: reader.u64()? }))
         })?;
-        let lapses = reader.list(MEMBERS_MAX, Lapse::decode)?;
+        let expiries = reader.list(MEMBERS_MAX, MemberExpiry::decode)?;
         reader.end()?;
-        let is_sound = cluster_id != 0
+        let is_valid = cluster_id != 0
             && members.is_sorted_by(|a, b| a.id < b.id)
-            && horizons.is_sorted_by(|a, b| a.0 < b.0)
-            && horizons.iter().all(|&(_, horizon)| horizon > Version::ZERO)
-            && lapses.is_sorted_by(|a, b| a.0 < b.0)
-            && lapses.iter().all(|&(_, lapse)| lapse.is_sound());
-        if !is_sound {
+            && flush_versions.is_sorted_by(|a, b| a.0 < b.0)
+            && flush_versions.iter().all(|&(_, flush_version)| flush_version > Version::ZERO)
+            && expiries.is_sorted_by(|a, b| a.0 < b.0)
+            && expiries.iter().all(|&(_, expiry)| expiry.is_valid());
+        if !is_valid {
             return Err(TopologyError::Malformed);
         }
         let members = members.into_iter().map(|member| (member.id, member)).collect();
-        let horizons = horizons.into_iter().collect();
-        let lapses = lapses.into_iter().collect();
-        Ok(Topology { cluster_id, cluster_name, plan, members, orders, horizons, lapses })
+        let flush_versions = flush_versions.into_iter().collect();
+        let expiries = expiries.into_iter().collect();
+        Ok(Topology { cluster_id, cluster_name, plan, members, directives, flush_versions, expiries })
     }
 
     fn check_same_cluster(&self, other: &Topology) -> Result<(), TopologyError> {
@@ -366,15 +367,15 @@ impl Topology {
     }
 
     /// Keeps the greater of `member` and its existing entry.
-    fn put(&mut self, member: &Member, changed: &mut Changed) {
+    fn merge_member(&mut self, member: &Member, changed: &mut TopologyChanges) {
         match self.members.entry(member.id) {
             Entry::Vacant(vacant) => {
                 changed.members = true;
                 vacant.insert(member.clone());
             }
-            Entry::Occupied(mut known) if member > known.get() => {
+            Entry::Occupied(mut existing) if member > existing.get() => {
                 changed.members = true;
-                known.insert(member.clone());
+                existing.insert(member.clone());
             }
             Entry::Occupied(_) => {}
         }

@@ -3,47 +3,52 @@
 
 use std::io::{self, BufRead, Write};
 
-use gyre_collections::{Answer, Draft, ManyKeys, Refusal, Surroundings, find, find_many};
+use gyre_collections::{
+    CollectionError, CollectionReply, CommandEnv, KeyWriteSet, MultiKeyCommand, find, find_multi_key,
+};
 
 #[path = "../src/testing/keys.rs"]
 mod keys;
 
 fn main() -> io::Result<()> {
-    let mut keys = keys::Keys::default();
+    let mut keys = keys::Keyspace::default();
     for line in io::stdin().lock().lines() {
-        let words: Vec<Vec<u8>> = line?.split(' ').map(unhex).collect();
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        let answer = match words.split_first() {
-            Some((name, words)) if !name.is_empty() => keys.run(name, words),
+        let args: Vec<Vec<u8>> = line?.split(' ').map(unhex).collect();
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let reply = match args.split_first() {
+            Some((name, args)) if !name.is_empty() => keys.run(name, args),
             _ => {
-                keys = keys::Keys::default();
-                Ok(Answer::Ok)
+                keys = keys::Keyspace::default();
+                Ok(CollectionReply::Ok)
             }
         };
-        let text = answer.map_or_else(|refusal| format!("-{}", refusal.0), |answer| show(&answer));
+        let text = reply.map_or_else(|error| format!("-{}", error.0), |reply| format_reply(&reply));
         writeln!(io::stdout(), "{text}")?;
     }
     Ok(())
 }
 
 /// Formats a reply with one token per value.
-fn show(answer: &Answer) -> String {
-    match answer {
-        Answer::Nil | Answer::NilArray => "_".to_owned(),
-        Answer::Ok => "+OK".to_owned(),
-        Answer::Integer(number) => format!(":{number}"),
-        Answer::Bytes(bytes) | Answer::Decimal(bytes) => {
+fn format_reply(reply: &CollectionReply) -> String {
+    match reply {
+        CollectionReply::Nil | CollectionReply::NilArray => "_".to_owned(),
+        CollectionReply::Ok => "+OK".to_owned(),
+        CollectionReply::Integer(number) => format!(":{number}"),
+        CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => {
             bytes.iter().fold("$".to_owned(), |all, byte| format!("{all}{byte:02x}"))
         }
-        Answer::Double(number) => format!(",{number:e}"),
-        Answer::Array(items) | Answer::Map(items) | Answer::Set(items) | Answer::Pairs(items) => {
-            items.iter().fold(format!("*{}", items.len()), |all, item| format!("{all} {}", show(item)))
-        }
+        CollectionReply::Double(number) => format!(",{number:e}"),
+        CollectionReply::Array(items)
+        | CollectionReply::Map(items)
+        | CollectionReply::Set(items)
+        | CollectionReply::Pairs(items) => items
+            .iter()
+            .fold(format!("*{}", items.len()), |all, item| format!("{all} {}", format_reply(item))),
     }
 }
 
-fn unhex(word: &str) -> Vec<u8> {
-    let digits: Vec<u32> = word.chars().filter_map(|digit| digit.to_digit(16)).collect();
+fn unhex(hex: &str) -> Vec<u8> {
+    let digits: Vec<u32> = hex.chars().filter_map(|digit| digit.to_digit(16)).collect();
     let pairs = digits.chunks(2).map(|pair| pair.iter().fold(0, |all, digit| all * 16 + digit));
     pairs.filter_map(|byte| u8::try_from(byte).ok()).collect()
 }

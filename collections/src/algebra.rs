@@ -4,107 +4,109 @@
 
 use std::collections::BTreeSet;
 
-use gyre_storage::{Element, Kind, Place};
+use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::many::{all, behind_destination};
-use crate::words::{at_least, is};
-use crate::{Answer, Combined, Draft, Keys, ManyKeys, Refusal};
+use crate::args::{at_least, is};
+use crate::multi_key::{all_sources, destination_and_sources};
+use crate::{CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult};
 
-pub(crate) const COMMANDS: &[ManyKeys] = &[
-    ManyKeys { name: "sinter", keys: all, run: sinter },
-    ManyKeys { name: "sinterstore", keys: behind_destination, run: sinterstore },
-    ManyKeys { name: "sintercard", keys: counted, run: sintercard },
-    ManyKeys { name: "sunion", keys: all, run: sunion },
-    ManyKeys { name: "sunionstore", keys: behind_destination, run: sunionstore },
-    ManyKeys { name: "sdiff", keys: all, run: sdiff },
-    ManyKeys { name: "sdiffstore", keys: behind_destination, run: sdiffstore },
+pub(crate) const COMMANDS: &[MultiKeyCommand] = &[
+    MultiKeyCommand { name: "sinter", keys: all_sources, run: sinter },
+    MultiKeyCommand { name: "sinterstore", keys: destination_and_sources, run: sinterstore },
+    MultiKeyCommand { name: "sintercard", keys: numkeys_positions, run: sintercard },
+    MultiKeyCommand { name: "sunion", keys: all_sources, run: sunion },
+    MultiKeyCommand { name: "sunionstore", keys: destination_and_sources, run: sunionstore },
+    MultiKeyCommand { name: "sdiff", keys: all_sources, run: sdiff },
+    MultiKeyCommand { name: "sdiffstore", keys: destination_and_sources, run: sdiffstore },
 ];
 
 /// `SINTER key …`.
-fn sinter(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
-    Ok(told(inter(&sets(keys)?)))
+fn sinter(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(reply_with(inter(&sets(keys)?)))
 }
 
 /// `SINTERSTORE destination key …`.
-fn sinterstore(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
+fn sinterstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(stored(inter(&sets(keys)?)))
 }
 
 /// `SINTERCARD numkeys key … [LIMIT limit]`: the size of the intersection.
-fn sintercard(keys: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal> {
-    let limit = limit(words.get(1 + keys.len()..).unwrap_or_default())?;
-    Ok(Combined::told(Answer::count(inter(&sets(keys)?).take(limit).count())))
+fn sintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    let limit = limit(args.get(1 + keys.len()..).unwrap_or_default())?;
+    Ok(MultiKeyResult::reply_only(CollectionReply::count(inter(&sets(keys)?).take(limit).count())))
 }
 
 /// Parses `[LIMIT limit]` into the maximum number of members to count.
-pub(crate) fn limit(options: &[&[u8]]) -> Result<usize, Refusal> {
+pub(crate) fn limit(options: &[&[u8]]) -> Result<usize, CollectionError> {
     let mut limit = 0;
     for option in options.chunks(2) {
         match option {
             [name, value] if is(name, "limit") => limit = at_least(0, value, "ERR LIMIT can't be negative")?,
-            _ => return Err(Refusal::SYNTAX),
+            _ => return Err(CollectionError::SYNTAX),
         }
     }
     Ok(if limit == 0 { usize::MAX } else { limit })
 }
 
 /// `SUNION key …`.
-fn sunion(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
-    Ok(told(union(&sets(keys)?)))
+fn sunion(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(reply_with(union(&sets(keys)?)))
 }
 
 /// `SUNIONSTORE destination key …`.
-fn sunionstore(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
+fn sunionstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(stored(union(&sets(keys)?)))
 }
 
 /// `SDIFF key …`: the members of the first set that are in no other set.
-fn sdiff(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
-    Ok(told(diff(&sets(keys)?)))
+fn sdiff(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    Ok(reply_with(diff(&sets(keys)?)))
 }
 
 /// `SDIFFSTORE destination key …`.
-fn sdiffstore(keys: &[Draft], _: &[&[u8]]) -> Result<Combined, Refusal> {
+fn sdiffstore(keys: &[KeyWriteSet], _: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
     Ok(stored(diff(&sets(keys)?)))
 }
 
 /// Replies with these members.
-fn told<'a>(members: impl Iterator<Item = &'a Element>) -> Combined {
-    Combined::told(Answer::Set(members.map(|member| Answer::bytes(member.name())).collect()))
+fn reply_with<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+    MultiKeyResult::reply_only(CollectionReply::Set(
+        members.map(|member| CollectionReply::bytes(member.name())).collect(),
+    ))
 }
 
 /// Stores these members as a set.
-fn stored<'a>(members: impl Iterator<Item = &'a Element>) -> Combined {
-    Combined::stored(Kind::Set, members.map(|member| (member.name().to_vec(), Vec::new())))
+fn stored<'a>(members: impl Iterator<Item = &'a Element>) -> MultiKeyResult {
+    MultiKeyResult::stored(ElementKind::Set, members.map(|member| (member.name().to_vec(), Vec::new())))
 }
 
 /// Finds the keys in `numkeys key … [options]`.
-fn counted(words: &[&[u8]]) -> Result<Keys, Refusal> {
-    let (numkeys, rest) = words.split_first().ok_or(Refusal::SYNTAX)?;
+fn numkeys_positions(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    let (numkeys, rest) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let numkeys = at_least(1, numkeys, "ERR numkeys should be greater than 0")?;
     if numkeys > rest.len() {
-        return Err(Refusal::text("ERR Number of keys can't be greater than number of args"));
+        return Err(CollectionError::text("ERR Number of keys can't be greater than number of args"));
     }
-    Ok(Keys { destination: None, sources: 1..1 + numkeys })
+    Ok(KeyPositions { destination: None, sources: 1..1 + numkeys })
 }
 
 /// A source key, and the kind of collection that it holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Source<'a> {
-    key: &'a Draft,
-    kind: Kind,
+    key: &'a KeyWriteSet,
+    kind: ElementKind,
 }
 
 impl<'a> Source<'a> {
     /// Interprets `key` as the first of `kinds` that matches its type. A missing key is an empty source.
-    pub(crate) fn new(key: &'a Draft, kinds: &[Kind]) -> Result<Source<'a>, Refusal> {
-        let kind = kinds.iter().copied().find(|kind| key.require(*kind).is_ok());
-        kind.map(|kind| Source { key, kind }).ok_or(Refusal::WRONG_TYPE)
+    pub(crate) fn new(key: &'a KeyWriteSet, kinds: &[ElementKind]) -> Result<Source<'a>, CollectionError> {
+        let kind = kinds.iter().copied().find(|kind| key.check_kind(*kind).is_ok());
+        kind.map(|kind| Source { key, kind }).ok_or(CollectionError::WRONG_TYPE)
     }
 
     /// The element with the same name as `element`. The element ID of a name does not depend on the kind.
     pub(crate) fn get(self, element: &Element) -> Option<&'a Element> {
-        self.key.at(Place { kind: self.kind, at: element.place.at })
+        self.key.get_by_id(ElementId { kind: self.kind, raw: element.id.raw })
     }
 
     pub(crate) fn len(self) -> usize {
@@ -116,8 +118,8 @@ impl<'a> Source<'a> {
     }
 }
 
-fn sets(keys: &[Draft]) -> Result<Vec<Source<'_>>, Refusal> {
-    keys.iter().map(|key| Source::new(key, &[Kind::Set])).collect()
+fn sets(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
+    keys.iter().map(|key| Source::new(key, &[ElementKind::Set])).collect()
 }
 
 /// The intersection: elements whose names are in all sources.
@@ -130,8 +132,8 @@ pub(crate) fn inter<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Elem
 /// The union: one element for each name in any source.
 fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let mut elements: Vec<&Element> = sources.iter().copied().flat_map(Source::iter).collect();
-    elements.sort_by_key(|element| element.place.at);
-    elements.dedup_by_key(|element| element.place.at);
+    elements.sort_by_key(|element| element.id.raw);
+    elements.dedup_by_key(|element| element.id.raw);
     elements.into_iter()
 }
 
@@ -143,9 +145,9 @@ pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Eleme
     let (smaller, larger): (Vec<Source<'a>>, Vec<Source<'a>>) =
         sources.iter().skip(1).copied().partition(is_smaller);
     let removed: BTreeSet<u128> =
-        smaller.into_iter().flat_map(Source::iter).map(|element| element.place.at).collect();
+        smaller.into_iter().flat_map(Source::iter).map(|element| element.id.raw).collect();
     first.into_iter().flat_map(Source::iter).filter(move |element| {
-        !removed.contains(&{ element.place.at }) && larger.iter().all(|other| other.get(element).is_none())
+        !removed.contains(&{ element.id.raw }) && larger.iter().all(|other| other.get(element).is_none())
     })
 }
 
@@ -156,24 +158,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{Keys, draft};
+    use crate::testing::{Keyspace, empty_write_set};
 
-    fn set(members: &BTreeSet<u8>) -> Draft {
-        let mut set = draft(1);
+    fn set(members: &BTreeSet<u8>) -> KeyWriteSet {
+        let mut set = empty_write_set(1);
         for member in members {
-            set.put(Kind::Set, &[*member], b"");
+            set.put(ElementKind::Set, &[*member], b"");
         }
         set
     }
 
-    fn members(combined: Combined) -> BTreeSet<u8> {
-        let stored = combined.store.unwrap().elements;
-        assert_eq!(combined.answer, Answer::count(stored.len()));
+    fn members(result: MultiKeyResult) -> BTreeSet<u8> {
+        let stored = result.store.unwrap().elements;
+        assert_eq!(result.reply, CollectionReply::count(stored.len()));
         stored.into_iter().map(|(name, _)| name[0]).collect()
     }
 
     #[test]
-    fn answers_are_those_of_redis() {
+    fn replies_match_redis() {
         let lines = "
             sadd a 1 2 3                       = 3
             sadd b 2 3 4                       = 3
@@ -193,29 +195,29 @@ mod tests {
             sintercard x a                     = ERR numkeys should be greater than 0
             sintercard 0 a                     = ERR numkeys should be greater than 0
             sintercard 2 a                     = ERR Number of keys can't be greater than number of args";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 
     #[test]
-    fn other_kinds_are_refused() {
-        let mut hash = draft(1);
-        hash.put(Kind::Hash, b"field", b"value");
+    fn keys_of_other_types_are_rejected() {
+        let mut hash = empty_write_set(1);
+        hash.put(ElementKind::Hash, b"field", b"value");
         for command in COMMANDS {
-            let result = (command.run)(&[draft(1), hash.clone()], &[b"2", b"a", b"b"]);
-            assert_eq!(result, Err(Refusal::WRONG_TYPE), "{}", command.name);
+            let result = (command.run)(&[empty_write_set(1), hash.clone()], &[b"2", b"a", b"b"]);
+            assert_eq!(result, Err(CollectionError::WRONG_TYPE), "{}", command.name);
         }
     }
 
     proptest! {
         #[test]
-        fn sets_are_combined_as_sets(a: BTreeSet<u8>, b: BTreeSet<u8>, c: BTreeSet<u8>, limit in 1usize..9) {
+        fn set_operations_match_btreeset(a: BTreeSet<u8>, b: BTreeSet<u8>, c: BTreeSet<u8>, limit in 1usize..9) {
             let keys = [set(&a), set(&b), set(&c)];
-            let both = &(&a & &b) & &c;
+            let common = &(&a & &b) & &c;
             prop_assert_eq!(members(sunionstore(&keys, &[]).unwrap()), &(&a | &b) | &c);
             prop_assert_eq!(members(sdiffstore(&keys, &[]).unwrap()), &(&a - &b) - &c);
-            let words = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
-            prop_assert_eq!(sintercard(&keys, &words).unwrap().answer, Answer::count(both.len().min(limit)));
-            prop_assert_eq!(members(sinterstore(&keys, &[]).unwrap()), both);
+            let args = [&b"3"[..], b"a", b"b", b"c", b"limit", &limit.to_string().into_bytes()];
+            prop_assert_eq!(sintercard(&keys, &args).unwrap().reply, CollectionReply::count(common.len().min(limit)));
+            prop_assert_eq!(members(sinterstore(&keys, &[]).unwrap()), common);
         }
     }
 }

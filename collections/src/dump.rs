@@ -1,26 +1,26 @@
 //! Conversion between collections and RDB values, for `DUMP` and `RESTORE`.
 
 use gyre_rdb::Value;
-use gyre_storage::{Element, Kind, UnixMillis};
+use gyre_storage::{Element, ElementKind, UnixMillis};
 
 use crate::limits::{check_pending, check_stream_name};
-use crate::{Draft, Refusal, Stored, score, stream};
+use crate::{CollectionError, KeyWriteSet, NewCollection, score, stream};
 
 /// The collection in `key` as an RDB value, or `None` if it holds no collection.
-pub fn dumped(key: &Draft) -> Option<Value> {
+pub fn to_rdb(key: &KeyWriteSet) -> Option<Value> {
     let name = |element: &Element| element.name().to_vec();
     let value = |element: &Element| element.value().to_vec();
-    let has = |kind: Kind| key.len(kind) > 0;
+    let has = |kind: ElementKind| key.len(kind) > 0;
     Some(match () {
-        () if has(Kind::Hash) => {
-            Value::Hash(key.iter(Kind::Hash, 0).map(|field| (name(field), value(field))).collect())
+        () if has(ElementKind::Hash) => {
+            Value::Hash(key.iter(ElementKind::Hash, 0).map(|field| (name(field), value(field))).collect())
         }
-        () if has(Kind::Set) => Value::Set(key.iter(Kind::Set, 0).map(name).collect()),
-        () if has(Kind::SortedSet) => {
+        () if has(ElementKind::Set) => Value::Set(key.iter(ElementKind::Set, 0).map(name).collect()),
+        () if has(ElementKind::SortedSet) => {
             Value::SortedSet(key.by_score(0).map(|member| (name(member), member.score())).collect())
         }
-        () if has(Kind::List) => Value::List(key.iter(Kind::List, 0).map(value).collect()),
-        () if has(Kind::Stream) => Value::Stream(stream::dumped(key)),
+        () if has(ElementKind::List) => Value::List(key.iter(ElementKind::List, 0).map(value).collect()),
+        () if has(ElementKind::Stream) => Value::Stream(stream::to_rdb(key)),
         () => return None,
     })
 }
@@ -29,7 +29,7 @@ pub fn dumped(key: &Draft) -> Option<Value> {
 ///
 /// # Errors
 /// A group or consumer name is too long, or is repeated in too many pending entries.
-pub fn check_restorable(value: &Value) -> Result<(), Refusal> {
+pub fn check_restorable(value: &Value) -> Result<(), CollectionError> {
     let Value::Stream(stream) = value else { return Ok(()) };
     for group in &stream.groups {
         check_stream_name(&group.name)?;
@@ -44,21 +44,21 @@ pub fn check_restorable(value: &Value) -> Result<(), Refusal> {
 
 /// Converts `value` to the elements to [store](crate::replace_args) at `now`. If `value` is a string, returns
 /// it as the `Err`.
-pub fn restored(value: Value, now: UnixMillis) -> Result<Stored, Vec<u8>> {
+pub fn from_rdb(value: Value, now: UnixMillis) -> Result<NewCollection, Vec<u8>> {
     let unnamed = |value: Vec<u8>| (Vec::new(), value);
-    let alone = |name: Vec<u8>| (name, Vec::new());
+    let without_value = |name: Vec<u8>| (name, Vec::new());
     let (kind, elements) = match value {
         Value::String(string) => return Err(string),
-        Value::List(elements) => (Kind::List, elements.into_iter().map(unnamed).collect()),
-        Value::Set(members) => (Kind::Set, members.into_iter().map(alone).collect()),
-        Value::Hash(fields) => (Kind::Hash, fields),
+        Value::List(elements) => (ElementKind::List, elements.into_iter().map(unnamed).collect()),
+        Value::Set(members) => (ElementKind::Set, members.into_iter().map(without_value).collect()),
+        Value::Hash(fields) => (ElementKind::Hash, fields),
         Value::SortedSet(members) => {
             let member = |(name, score)| (name, score::value(score).to_vec());
-            (Kind::SortedSet, members.into_iter().map(member).collect())
+            (ElementKind::SortedSet, members.into_iter().map(member).collect())
         }
-        Value::Stream(stream) => (Kind::Stream, stream::restored(&stream, now)),
+        Value::Stream(stream) => (ElementKind::Stream, stream::from_rdb(&stream, now)),
     };
-    Ok(Stored { kind, elements })
+    Ok(NewCollection { kind, elements })
 }
 
 #[cfg(test)]
@@ -66,30 +66,30 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::Keys;
+    use crate::testing::Keyspace;
 
     /// The dump of a key built by `commands`, and its dump after a `DUMP` and `RESTORE` round trip.
-    fn both(commands: &[String]) -> (Option<Value>, Option<Value>) {
-        let mut keys = Keys::default();
-        commands.iter().for_each(|command| drop(keys.ask(command)));
-        let before = dumped(&keys.draft(b"key"));
-        let Some(Ok(stored)) = before.clone().map(|value| restored(value, UnixMillis(1_000))) else {
+    fn dump_before_and_after_restore(commands: &[String]) -> (Option<Value>, Option<Value>) {
+        let mut keys = Keyspace::default();
+        commands.iter().for_each(|command| drop(keys.query(command)));
+        let before = to_rdb(&keys.write_set(b"key"));
+        let Some(Ok(stored)) = before.clone().map(|value| from_rdb(value, UnixMillis(1_000))) else {
             return (before, None);
         };
-        let words = crate::replacement(false, None, stored);
-        let words: Vec<&[u8]> = [&b"copy"[..]].into_iter().chain(words.iter().map(Vec::as_slice)).collect();
-        keys.run(b"gyre.replace", &words).unwrap();
-        (before, dumped(&keys.draft(b"copy")))
+        let args = crate::replace_args(false, None, stored);
+        let args: Vec<&[u8]> = [&b"copy"[..]].into_iter().chain(args.iter().map(Vec::as_slice)).collect();
+        keys.run(b"gyre.replace", &args).unwrap();
+        (before, to_rdb(&keys.write_set(b"copy")))
     }
 
     proptest! {
         #[test]
-        fn what_is_restored_is_what_was_dumped(
-            made in prop_oneof![Just("hset key a 1 b 2"), Just("sadd key a b"), Just("zadd key 1 a -2.5 b inf c"), Just("rpush key a b a")],
-            more in prop::collection::vec("(hset key [a-z] 1|sadd key [a-z]|zadd key [0-9] [a-z]|lpush key [a-z])", 0..9),
+        fn collections_round_trip_through_dump_and_restore(
+            setup in prop_oneof![Just("hset key a 1 b 2"), Just("sadd key a b"), Just("zadd key 1 a -2.5 b inf c"), Just("rpush key a b a")],
+            extra in prop::collection::vec("(hset key [a-z] 1|sadd key [a-z]|zadd key [0-9] [a-z]|lpush key [a-z])", 0..9),
         ) {
-            let commands: Vec<String> = [made.to_string()].into_iter().chain(more).collect();
-            let (before, after) = both(&commands);
+            let commands: Vec<String> = [setup.to_string()].into_iter().chain(extra).collect();
+            let (before, after) = dump_before_and_after_restore(&commands);
             prop_assert!(before.is_some());
             prop_assert_eq!(before, after);
         }
@@ -103,7 +103,7 @@ mod tests {
             ),
         ) {
             let commands: Vec<String> = [String::from("xadd key 1-1 a 1")].into_iter().chain(commands).collect();
-            let (before, mut after) = both(&commands);
+            let (before, mut after) = dump_before_and_after_restore(&commands);
             // The last active time of a consumer without pending entries is not checked: Redis 7.0 RDB files
             // do not record it.
             prop_assert!(matches!(after, Some(Value::Stream(_))));

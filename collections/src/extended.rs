@@ -14,7 +14,7 @@ const TEXT_BYTES_MAX: usize = 5 * 1024 - 1;
 /// Number of decimals printed before trailing zeros are removed.
 const DECIMALS: usize = 17;
 /// The biased exponent at which a `long double` equals its mantissa read as an integer.
-const WHOLE: i128 = 16_383 + 63;
+const INTEGER_EXPONENT: i128 = 16_383 + 63;
 
 /// An INCRBYFLOAT operand. Infinity can be parsed, but any sum with it is rejected.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -40,16 +40,16 @@ impl Extended {
         {
             return None;
         }
-        let end = if is_hexadecimal && exponent.is_none() { "p0" } else { "" };
+        let suffix = if is_hexadecimal && exponent.is_none() { "p0" } else { "" };
         let parsed =
-            X87DoubleExtended::from_str_r(&format!("{unsigned}{end}"), Round::NearestTiesToEven).ok()?;
-        let (number, is_lost) = (parsed.value, parsed.value.is_zero() && !parsed.status.is_empty());
+            X87DoubleExtended::from_str_r(&format!("{unsigned}{suffix}"), Round::NearestTiesToEven).ok()?;
+        let (number, is_underflow) = (parsed.value, parsed.value.is_zero() && !parsed.status.is_empty());
         let number = if text.starts_with('-') { -number } else { number };
-        (number.is_finite() && !is_lost).then_some(Extended(number))
+        (number.is_finite() && !is_underflow).then_some(Extended(number))
     }
 
     /// The sum; `None` if it is not finite.
-    pub fn plus(self, other: Extended) -> Option<Extended> {
+    pub fn checked_add(self, other: Extended) -> Option<Extended> {
         let sum = self.0.add_r(other.0, Round::NearestTiesToEven).value;
         sum.is_finite().then_some(Extended(sum))
     }
@@ -59,7 +59,7 @@ impl Extended {
     pub fn to_text(self) -> String {
         let bits = self.0.to_bits();
         let (mantissa, exponent) = (bits & u128::from(u64::MAX), bits >> 64 & 0x7fff);
-        let text = match u32::try_from(WHOLE - exponent.cast_signed()) {
+        let text = match u32::try_from(INTEGER_EXPONENT - exponent.cast_signed()) {
             Ok(shift) => fraction_text(mantissa, shift),
             // A large integer: print all its digits.
             Err(_) => format!("{:5000.5000}", self.0.abs()),
@@ -74,17 +74,17 @@ fn fraction_text(mantissa: u128, shift: u32) -> String {
     let scaled = match shift {
         0 => exact,
         1..=121 => {
-            let (cut, half) = (exact >> shift, 1 << (shift - 1));
-            let lost = exact & (half | (half - 1));
-            cut + u128::from(lost > half || lost == half && cut & 1 == 1)
+            let (truncated, half) = (exact >> shift, 1 << (shift - 1));
+            let remainder = exact & (half | (half - 1));
+            truncated + u128::from(remainder > half || remainder == half && truncated & 1 == 1)
         }
         // `exact` has at most 121 bits, so it rounds to zero.
         _ => 0,
     };
     let text = format!("{scaled:018}");
-    let (whole, decimals) = text.split_at(text.len() - DECIMALS);
+    let (integer_part, decimals) = text.split_at(text.len() - DECIMALS);
     let decimals = decimals.trim_end_matches('0');
-    if decimals.is_empty() { whole.to_owned() } else { format!("{whole}.{decimals}") }
+    if decimals.is_empty() { integer_part.to_owned() } else { format!("{integer_part}.{decimals}") }
 }
 
 #[cfg(test)]
@@ -93,19 +93,23 @@ mod tests {
     use proptest::prelude::*;
 
     fn sum(a: &str, b: &str) -> String {
-        Extended::parse(a.as_bytes()).unwrap().plus(Extended::parse(b.as_bytes()).unwrap()).unwrap().to_text()
+        Extended::parse(a.as_bytes())
+            .unwrap()
+            .checked_add(Extended::parse(b.as_bytes()).unwrap())
+            .unwrap()
+            .to_text()
     }
 
     #[test]
     fn text_is_accepted_as_in_redis() {
-        let sound = "0 -0 +1 1. .5 1e5 1E-5 1.5e+3 inf -Infinity 007 0x10 -0X.8p-1 0xap+1 0x0p99999 0e99999 \
+        let valid = "0 -0 +1 1. .5 1e5 1E-5 1.5e+3 inf -Infinity 007 0x10 -0X.8p-1 0xap+1 0x0p99999 0e99999 \
             1.1e4932 0x1p16383 2e-4951 0x1.1p-16446";
-        for text in sound.split_whitespace() {
+        for text in valid.split_whitespace() {
             assert!(Extended::parse(text.as_bytes()).is_some(), "{text}");
         }
-        let unsound = "- . e5 1e 1e+ nan nan(1) 1.2.3 abc --1 0x 0x. 0xp1 0x1p 0x1e+1 0x1pa 1p1 00x1 x1 infi \
+        let invalid = "- . e5 1e 1e+ nan nan(1) 1.2.3 abc --1 0x 0x. 0xp1 0x1p 0x1e+1 0x1pa 1p1 00x1 x1 infi \
             1.2e4932 1e5000 0x1p16384 1e-4951 1e-5000 0x1p-16446";
-        for text in unsound.split_whitespace().chain(["", " 1", "1 ", "1\0"]) {
+        for text in invalid.split_whitespace().chain(["", " 1", "1 ", "1\0"]) {
             assert_eq!(Extended::parse(text.as_bytes()), None, "{text}");
         }
         assert_eq!(Extended::parse(&[b'1'; TEXT_BYTES_MAX + 1]), None);
@@ -127,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn infinite_sums_are_refused() {
+    fn infinite_sums_are_rejected() {
         let (infinite, one) = (Extended::parse(b"inf").unwrap(), Extended::parse(b"1").unwrap());
-        assert_eq!(infinite.plus(one), None);
-        assert_eq!(one.plus(infinite), None);
-        let great = Extended::parse(b"1.1e4932").unwrap();
-        assert_eq!(great.plus(great), None);
+        assert_eq!(infinite.checked_add(one), None);
+        assert_eq!(one.checked_add(infinite), None);
+        let huge = Extended::parse(b"1.1e4932").unwrap();
+        assert_eq!(huge.checked_add(huge), None);
     }
 
     proptest! {
@@ -156,8 +160,8 @@ mod tests {
         fn parsing_never_panics(text in prop::collection::vec(any::<u8>(), 0..40), digits in "[-+0-9.eExp]{0,60}") {
             let _ = Extended::parse(&text);
             if let Some(number) = Extended::parse(digits.as_bytes()) {
-                let again = Extended::parse(number.to_text().as_bytes());
-                prop_assert!(again.is_some());
+                let reparsed = Extended::parse(number.to_text().as_bytes());
+                prop_assert!(reparsed.is_some());
             }
         }
     }

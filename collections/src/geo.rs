@@ -5,62 +5,65 @@
 
 use gyre_storage::Element;
 
-use crate::area::{Point, Shape, encode_within, whole};
-use crate::many::one_behind_destination;
-use crate::sorted::{KIND, Options, add, scored, stored};
-use crate::words::{at_least, double, integer, is};
-use crate::{Answer, Combined, Command, Draft, Keys, ManyKeys, Refusal};
+use crate::args::{at_least, double, integer, is};
+use crate::geohash::{Point, Shape, encode_geohash, truncate_to_u64};
+use crate::multi_key::destination_and_one_source;
+use crate::sorted_set::{KIND, Options, add, scored, stored};
+use crate::{
+    CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult,
+    SingleKeyCommand,
+};
 
-pub(crate) const COMMANDS: &[Command] = &[
-    Command { name: "geoadd", run: geoadd },
-    Command { name: "geodist", run: geodist },
-    Command { name: "geohash", run: geohash },
-    Command { name: "geopos", run: geopos },
-    Command { name: "geosearch", run: geosearch },
-    Command { name: "georadius", run: georadius },
-    Command { name: "georadius_ro", run: georadius },
-    Command { name: "georadiusbymember", run: georadiusbymember },
-    Command { name: "georadiusbymember_ro", run: georadiusbymember },
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
+    SingleKeyCommand { name: "geoadd", run: geoadd },
+    SingleKeyCommand { name: "geodist", run: geodist },
+    SingleKeyCommand { name: "geohash", run: geohash },
+    SingleKeyCommand { name: "geopos", run: geopos },
+    SingleKeyCommand { name: "geosearch", run: geosearch },
+    SingleKeyCommand { name: "georadius", run: georadius },
+    SingleKeyCommand { name: "georadius_ro", run: georadius },
+    SingleKeyCommand { name: "georadiusbymember", run: georadiusbymember },
+    SingleKeyCommand { name: "georadiusbymember_ro", run: georadiusbymember },
 ];
 
 /// `GEORADIUS` and `GEORADIUSBYMEMBER` are also listed here, because they can store their result.
-pub(crate) const MANY_KEYS: &[ManyKeys] = &[
-    ManyKeys { name: "geosearchstore", keys: one_behind_destination, run: geosearchstore },
-    ManyKeys {
+pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
+    MultiKeyCommand { name: "geosearchstore", keys: destination_and_one_source, run: geosearchstore },
+    MultiKeyCommand {
         name: "georadius",
         keys: radius_keys,
-        run: |keys, words| around_point(source(keys)?, words.get(1..).unwrap_or_default(), true),
+        run: |keys, args| search_from_point(source(keys)?, args.get(1..).unwrap_or_default(), true),
     },
-    ManyKeys {
+    MultiKeyCommand {
         name: "georadiusbymember",
         keys: radius_keys,
-        run: |keys, words| around_member(source(keys)?, words.get(1..).unwrap_or_default(), true),
+        run: |keys, args| search_from_member(source(keys)?, args.get(1..).unwrap_or_default(), true),
     },
 ];
 
 /// The base-32 alphabet of geohashes.
-const DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
+const BASE32_DIGITS: &[u8; 32] = b"0123456789bcdefghjkmnpqrstuvwxyz";
 
-const NOT_DECODED: Refusal = Refusal::text("ERR could not decode requested zset member");
+const MEMBER_NOT_FOUND: CollectionError = CollectionError::text("ERR could not decode requested zset member");
 
 /// `GEOADD key [NX | XX] [CH] longitude latitude member …`: the number of members added, or with `CH` the
 /// number changed.
-fn geoadd(key: &mut Draft, mut words: &[&[u8]]) -> Result<Answer, Refusal> {
+fn geoadd(key: &mut KeyWriteSet, mut args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let mut options = Options::default();
-    while let Some((word, rest)) = words.split_first() {
-        match word {
-            _ if is(word, "NX") => options.nx = true,
-            _ if is(word, "XX") => options.xx = true,
-            _ if is(word, "CH") => options.ch = true,
+    while let Some((arg, rest)) = args.split_first() {
+        match arg {
+            _ if is(arg, "NX") => options.nx = true,
+            _ if is(arg, "XX") => options.xx = true,
+            _ if is(arg, "CH") => options.ch = true,
             _ => break,
         }
-        words = rest;
+        args = rest;
     }
-    let (members, rest) = words.as_chunks::<3>();
+    let (members, rest) = args.as_chunks::<3>();
     if members.is_empty() || !rest.is_empty() || options.nx && options.xx {
-        return Err(Refusal::SYNTAX);
+        return Err(CollectionError::SYNTAX);
     }
-    let members: Result<Vec<(f64, &[u8])>, Refusal> = members
+    let members: Result<Vec<(f64, &[u8])>, CollectionError> = members
         .iter()
         .map(|&[longitude, latitude, name]| Ok((point(longitude, latitude)?.score(), name)))
         .collect();
@@ -68,63 +71,75 @@ fn geoadd(key: &mut Draft, mut words: &[&[u8]]) -> Result<Answer, Refusal> {
 }
 
 /// `GEODIST key member member [unit]`.
-fn geodist(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[one, other, ref options @ ..] = words else { return Err(Refusal::SYNTAX) };
+fn geodist(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[one, other, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let unit = match options {
         [] => 1.0,
         [name] => unit(name)?,
-        _ => return Err(Refusal::SYNTAX),
+        _ => return Err(CollectionError::SYNTAX),
     };
-    key.require(KIND)?;
+    key.check_kind(KIND)?;
     let points = position(key, one).zip(position(key, other));
-    Ok(points.map_or(Answer::Nil, |(one, other)| distance_text(one.distance(other) / unit)))
+    Ok(points.map_or(CollectionReply::Nil, |(one, other)| distance_text(one.distance(other) / unit)))
 }
 
 /// `GEOHASH key member …`: an 11-character geohash for each member. The last character is always 0.
-fn geohash(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
+fn geohash(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
     let text = |point: Point| {
         // Unlike scores, standard geohashes cover latitudes up to the poles.
-        let bits = encode_within(point, 90.0) << 3;
-        let digit = |at: u32| DIGITS.get(usize::try_from(bits >> (50 - 5 * at) & 31).ok()?).copied();
-        Answer::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
+        let bits = encode_geohash(point, 90.0) << 3;
+        let digit = |at: u32| BASE32_DIGITS.get(usize::try_from(bits >> (50 - 5 * at) & 31).ok()?).copied();
+        CollectionReply::Bytes((0..10).filter_map(digit).chain([b'0']).collect())
     };
-    Ok(Answer::Array(words.iter().map(|name| position(key, name).map_or(Answer::Nil, text)).collect()))
+    Ok(CollectionReply::Array(
+        args.iter().map(|name| position(key, name).map_or(CollectionReply::Nil, text)).collect(),
+    ))
 }
 
 /// `GEOPOS key member …`.
-fn geopos(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    let pair = |name: &&[u8]| position(key, name).map_or(Answer::NilArray, coordinates);
-    Ok(Answer::Array(words.iter().map(pair).collect()))
+fn geopos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let pair = |name: &&[u8]| position(key, name).map_or(CollectionReply::NilArray, coordinates);
+    Ok(CollectionReply::Array(args.iter().map(pair).collect()))
 }
 
 /// `GEOSEARCH key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius unit | BYBOX width height unit [options]`.
-fn geosearch(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    Ok(anywhere(key, words, None)?.answer)
+fn geosearch(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(run_geosearch(key, args, None)?.reply)
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of `GEOSEARCH`: the number of members found. With
 /// `STOREDIST`, the stored scores are distances.
-fn geosearchstore(keys: &[Draft], words: &[&[u8]]) -> Result<Combined, Refusal> {
-    anywhere(source(keys)?, words.get(2..).unwrap_or_default(), Some(Scores::Positions))
+fn geosearchstore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    run_geosearch(source(keys)?, args.get(2..).unwrap_or_default(), Some(Scores::Positions))
 }
 
-fn anywhere(key: &Draft, words: &[&[u8]], store: Option<Scores>) -> Result<Combined, Refusal> {
-    key.require(KIND)?;
-    let mut search = Search { is_free: true, store, ..Search::default() };
-    search.parse(key, words)?;
+fn run_geosearch(
+    key: &KeyWriteSet,
+    args: &[&[u8]],
+    store: Option<Scores>,
+) -> Result<MultiKeyResult, CollectionError> {
+    key.check_kind(KIND)?;
+    let mut search = Search { is_geosearch: true, store, ..Search::default() };
+    search.parse(key, args)?;
     search.run(key)
 }
 
 /// `GEORADIUS key longitude latitude radius unit [options]`.
-fn georadius(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    Ok(around_point(key, words, false)?.answer)
+fn georadius(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(search_from_point(key, args, false)?.reply)
 }
 
-fn around_point(key: &Draft, words: &[&[u8]], may_store: bool) -> Result<Combined, Refusal> {
-    key.require(KIND)?;
-    let &[longitude, latitude, size, unit, ref options @ ..] = words else { return Err(Refusal::SYNTAX) };
+fn search_from_point(
+    key: &KeyWriteSet,
+    args: &[&[u8]],
+    may_store: bool,
+) -> Result<MultiKeyResult, CollectionError> {
+    key.check_kind(KIND)?;
+    let &[longitude, latitude, size, unit, ref options @ ..] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
     let center = Some(Center::At(point(longitude, latitude)?));
     let mut search = Search { center, shape: Some(radius(size, unit)?), may_store, ..Search::default() };
     search.parse(key, options)?;
@@ -132,14 +147,18 @@ fn around_point(key: &Draft, words: &[&[u8]], may_store: bool) -> Result<Combine
 }
 
 /// `GEORADIUSBYMEMBER key member radius unit [options]`.
-fn georadiusbymember(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    Ok(around_member(key, words, false)?.answer)
+fn georadiusbymember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(search_from_member(key, args, false)?.reply)
 }
 
-fn around_member(key: &Draft, words: &[&[u8]], may_store: bool) -> Result<Combined, Refusal> {
-    key.require(KIND)?;
-    let &[name, size, unit, ref options @ ..] = words else { return Err(Refusal::SYNTAX) };
-    let mut search = Search { center: Some(Center::of(key, name)?), may_store, ..Search::default() };
+fn search_from_member(
+    key: &KeyWriteSet,
+    args: &[&[u8]],
+    may_store: bool,
+) -> Result<MultiKeyResult, CollectionError> {
+    key.check_kind(KIND)?;
+    let &[name, size, unit, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let mut search = Search { center: Some(Center::of_member(key, name)?), may_store, ..Search::default() };
     if key.len(KIND) > 0 {
         search.shape = Some(radius(size, unit)?);
     }
@@ -148,19 +167,23 @@ fn around_member(key: &Draft, words: &[&[u8]], may_store: bool) -> Result<Combin
 }
 
 /// Finds the keys in `source … [STORE destination | STOREDIST destination]`. The last destination wins.
-fn radius_keys(words: &[&[u8]]) -> Result<Keys, Refusal> {
-    let (mut destination, mut options) = (None, words.iter().enumerate().skip(4));
+fn radius_keys(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    let (mut destination, mut options) = (None, args.iter().enumerate().skip(4));
     while let Some((_, option)) = options.next() {
         if is(option, "STORE") || is(option, "STOREDIST") {
             destination = options.next().map(|(at, _)| at).or(destination);
         }
     }
-    if words.is_empty() { Err(Refusal::SYNTAX) } else { Ok(Keys { destination, sources: 0..1 }) }
+    if args.is_empty() {
+        Err(CollectionError::SYNTAX)
+    } else {
+        Ok(KeyPositions { destination, sources: 0..1 })
+    }
 }
 
 /// The single source key.
-fn source(keys: &[Draft]) -> Result<&Draft, Refusal> {
-    keys.first().ok_or(Refusal::SYNTAX)
+fn source(keys: &[KeyWriteSet]) -> Result<&KeyWriteSet, CollectionError> {
+    keys.first().ok_or(CollectionError::SYNTAX)
 }
 
 /// The center of a search.
@@ -168,15 +191,15 @@ fn source(keys: &[Draft]) -> Result<&Draft, Refusal> {
 enum Center {
     At(Point),
     /// The center is a member, but the key does not exist.
-    Nowhere,
+    MissingKey,
 }
 
 impl Center {
-    fn of(key: &Draft, name: &[u8]) -> Result<Center, Refusal> {
+    fn of_member(key: &KeyWriteSet, name: &[u8]) -> Result<Center, CollectionError> {
         match position(key, name) {
             Some(point) => Ok(Center::At(point)),
-            None if key.len(KIND) == 0 => Ok(Center::Nowhere),
-            None => Err(NOT_DECODED),
+            None if key.len(KIND) == 0 => Ok(Center::MissingKey),
+            None => Err(MEMBER_NOT_FOUND),
         }
     }
 }
@@ -192,7 +215,7 @@ enum Scores {
 #[derive(Debug, Default)]
 struct Search {
     /// Whether the center and shape come from options, as in `GEOSEARCH`, and not from positional arguments.
-    is_free: bool,
+    is_geosearch: bool,
     center: Option<Center>,
     /// The shape, and the length of its unit in meters.
     shape: Option<(Shape, f64)>,
@@ -209,11 +232,11 @@ struct Search {
 }
 
 impl Search {
-    fn parse(&mut self, key: &Draft, mut words: &[&[u8]]) -> Result<(), Refusal> {
+    fn parse(&mut self, key: &KeyWriteSet, mut args: &[&[u8]]) -> Result<(), CollectionError> {
         // A repeated center or shape of the same form replaces the first; a different form is an error.
         let (mut from_member, mut from_point, mut by_radius, mut by_box) = (false, false, false, false);
-        while let Some((option, rest)) = words.split_first() {
-            words = rest;
+        while let Some((option, rest)) = args.split_first() {
+            args = rest;
             match (option, rest) {
                 _ if is(option, "WITHDIST") => self.with_distance = true,
                 _ if is(option, "WITHHASH") => self.with_hash = true,
@@ -224,81 +247,83 @@ impl Search {
                 (_, [count, rest @ ..]) if is(option, "COUNT") => {
                     integer(count)?;
                     self.count = Some(at_least(1, count, "ERR COUNT must be > 0")?);
-                    words = rest;
+                    args = rest;
                 }
-                (_, [name, rest @ ..]) if self.is_free && !from_point && is(option, "FROMMEMBER") => {
-                    (self.center, from_member, words) = (Some(Center::of(key, name)?), true, rest);
+                (_, [name, rest @ ..]) if self.is_geosearch && !from_point && is(option, "FROMMEMBER") => {
+                    (self.center, from_member, args) = (Some(Center::of_member(key, name)?), true, rest);
                 }
                 (_, [longitude, latitude, rest @ ..])
-                    if self.is_free && !from_member && is(option, "FROMLONLAT") =>
+                    if self.is_geosearch && !from_member && is(option, "FROMLONLAT") =>
                 {
                     let center = Center::At(point(longitude, latitude)?);
-                    (self.center, from_point, words) = (Some(center), true, rest);
+                    (self.center, from_point, args) = (Some(center), true, rest);
                 }
-                (_, [size, unit, rest @ ..]) if self.is_free && !by_box && is(option, "BYRADIUS") => {
-                    (self.shape, by_radius, words) = (Some(radius(size, unit)?), true, rest);
+                (_, [size, unit, rest @ ..]) if self.is_geosearch && !by_box && is(option, "BYRADIUS") => {
+                    (self.shape, by_radius, args) = (Some(radius(size, unit)?), true, rest);
                 }
                 (_, [width, height, unit, rest @ ..])
-                    if self.is_free && !by_radius && is(option, "BYBOX") =>
+                    if self.is_geosearch && !by_radius && is(option, "BYBOX") =>
                 {
-                    (self.shape, by_box, words) = (Some(rectangle(width, height, unit)?), true, rest);
+                    (self.shape, by_box, args) = (Some(rectangle(width, height, unit)?), true, rest);
                 }
-                _ if self.is_free && self.store.is_some() && is(option, "STOREDIST") => {
+                _ if self.is_geosearch && self.store.is_some() && is(option, "STOREDIST") => {
                     self.store = Some(Scores::Distances);
                 }
                 (_, [_, rest @ ..]) if self.may_store && is(option, "STORE") => {
-                    (self.store, words) = (Some(Scores::Positions), rest);
+                    (self.store, args) = (Some(Scores::Positions), rest);
                 }
                 (_, [_, rest @ ..]) if self.may_store && is(option, "STOREDIST") => {
-                    (self.store, words) = (Some(Scores::Distances), rest);
+                    (self.store, args) = (Some(Scores::Distances), rest);
                 }
-                _ => return Err(Refusal::SYNTAX),
+                _ => return Err(CollectionError::SYNTAX),
             }
         }
         Ok(())
     }
 
-    fn run(&self, key: &Draft) -> Result<Combined, Refusal> {
-        let refuse = |text: String| Err(Refusal(text.into()));
+    fn run(&self, key: &KeyWriteSet) -> Result<MultiKeyResult, CollectionError> {
+        let reject = |text: String| Err(CollectionError(text.into()));
         let name = match self.store {
-            _ if !self.is_free => "STORE option in GEORADIUS",
+            _ if !self.is_geosearch => "STORE option in GEORADIUS",
             None => "GEOSEARCH",
             Some(_) => "GEOSEARCHSTORE",
         };
         if self.store.is_some() && (self.with_distance || self.with_hash || self.with_coordinates) {
-            return refuse(format!(
+            return reject(format!(
                 "ERR {name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
             ));
         }
-        if self.is_free && self.center.is_none() {
-            return refuse(format!(
+        if self.is_geosearch && self.center.is_none() {
+            return reject(format!(
                 "ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}"
             ));
         }
-        if self.is_free && self.shape.is_none() {
-            return refuse(format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {name}"));
+        if self.is_geosearch && self.shape.is_none() {
+            return reject(format!("ERR exactly one of BYRADIUS and BYBOX can be specified for {name}"));
         }
         if self.is_any && self.count.is_none() {
-            return Err(Refusal::text("ERR the ANY argument requires COUNT argument"));
+            return Err(CollectionError::text("ERR the ANY argument requires COUNT argument"));
         }
         let found = self.find(key).into_iter();
         Ok(match self.store {
-            None => Combined::told(Answer::Array(found.map(|found| self.show(found)).collect())),
+            None => MultiKeyResult::reply_only(CollectionReply::Array(
+                found.map(|found| self.format_match(found)).collect(),
+            )),
             Some(Scores::Positions) => stored(found.map(|(member, _, _)| scored(member))),
             Some(Scores::Distances) => stored(found.map(|(member, _, distance)| (member.name(), distance))),
         })
     }
 
     /// The matching members, with their positions and their distances in the search's unit.
-    fn find<'a>(&self, key: &'a Draft) -> Vec<(&'a Element, Point, f64)> {
+    fn find<'a>(&self, key: &'a KeyWriteSet) -> Vec<(&'a Element, Point, f64)> {
         let (Some(Center::At(center)), Some((shape, unit))) = (self.center, self.shape) else {
             return Vec::new();
         };
         let count = self.count.unwrap_or(usize::MAX);
-        let enough = if self.is_any { count } else { usize::MAX };
-        let (mut cells, middle) = (shape.cells(center), shape.middle(center));
+        let scan_limit = if self.is_any { count } else { usize::MAX };
+        let (mut cells, center_cell) = (shape.cells(center), shape.center_cell(center));
         // Like Redis, start at the center cell. This determines the results of ANY, and the default order.
-        cells.sort_by_key(|cell| cell.end <= middle.start || middle.end <= cell.start);
+        cells.sort_by_key(|cell| cell.end <= center_cell.start || center_cell.end <= cell.start);
         let mut found: Vec<(&Element, Point, f64)> = cells
             .into_iter()
             .flat_map(|cell| {
@@ -306,10 +331,10 @@ impl Search {
                 key.by_score(first).take_while(move |member| member.score() < cell.end)
             })
             .filter_map(|member| {
-                let point = Point::of(member.score());
+                let point = Point::from_score(member.score());
                 Some((member, point, shape.distance(center, point)?))
             })
-            .take(enough)
+            .take(scan_limit)
             .collect();
         // COUNT without ANY returns the nearest members.
         let is_sorted = self.count.is_some() && !self.is_any;
@@ -325,78 +350,78 @@ impl Search {
         found
     }
 
-    fn show(&self, (member, point, distance): (&Element, Point, f64)) -> Answer {
-        let name = Answer::bytes(member.name());
+    fn format_match(&self, (member, point, distance): (&Element, Point, f64)) -> CollectionReply {
+        let name = CollectionReply::bytes(member.name());
         let details = [
             self.with_distance.then(|| distance_text(distance)),
-            self.with_hash.then(|| Answer::Integer(whole(member.score()).cast_signed())),
+            self.with_hash.then(|| CollectionReply::Integer(truncate_to_u64(member.score()).cast_signed())),
             self.with_coordinates.then(|| coordinates(point)),
         ];
-        let details: Vec<Answer> = details.into_iter().flatten().collect();
-        if details.is_empty() { name } else { Answer::Array([vec![name], details].concat()) }
+        let details: Vec<CollectionReply> = details.into_iter().flatten().collect();
+        if details.is_empty() { name } else { CollectionReply::Array([vec![name], details].concat()) }
     }
 }
 
 /// The position of a member.
-fn position(key: &Draft, name: &[u8]) -> Option<Point> {
-    key.score(name).map(Point::of)
+fn position(key: &KeyWriteSet, name: &[u8]) -> Option<Point> {
+    key.score(name).map(Point::from_score)
 }
 
-fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Refusal> {
+fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, CollectionError> {
     let (longitude, latitude) = (double(longitude)?, double(latitude)?);
     Point::new(longitude, latitude).ok_or_else(|| {
-        Refusal(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
+        CollectionError(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}").into())
     })
 }
 
 /// The length of a unit, in meters.
-fn unit(name: &[u8]) -> Result<f64, Refusal> {
+fn unit(name: &[u8]) -> Result<f64, CollectionError> {
     match name.to_ascii_lowercase().as_slice() {
         b"m" => Ok(1.0),
         b"km" => Ok(1000.0),
         b"ft" => Ok(0.3048),
         b"mi" => Ok(1609.34),
-        _ => Err(Refusal::text("ERR unsupported unit provided. please use M, KM, FT, MI")),
+        _ => Err(CollectionError::text("ERR unsupported unit provided. please use M, KM, FT, MI")),
     }
 }
 
-fn radius(size: &[u8], name: &[u8]) -> Result<(Shape, f64), Refusal> {
-    let size = double(size).map_err(|_| Refusal::text("ERR need numeric radius"))?;
+fn radius(size: &[u8], name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+    let size = double(size).map_err(|_| CollectionError::text("ERR need numeric radius"))?;
     if size < 0.0 {
-        return Err(Refusal::text("ERR radius cannot be negative"));
+        return Err(CollectionError::text("ERR radius cannot be negative"));
     }
     let unit = unit(name)?;
     Ok((Shape::Circle { radius: size * unit }, unit))
 }
 
-fn rectangle(width: &[u8], height: &[u8], name: &[u8]) -> Result<(Shape, f64), Refusal> {
-    let width = double(width).map_err(|_| Refusal::text("ERR need numeric width"))?;
-    let height = double(height).map_err(|_| Refusal::text("ERR need numeric height"))?;
+fn rectangle(width: &[u8], height: &[u8], name: &[u8]) -> Result<(Shape, f64), CollectionError> {
+    let width = double(width).map_err(|_| CollectionError::text("ERR need numeric width"))?;
+    let height = double(height).map_err(|_| CollectionError::text("ERR need numeric height"))?;
     if width < 0.0 || height < 0.0 {
-        return Err(Refusal::text("ERR height or width cannot be negative"));
+        return Err(CollectionError::text("ERR height or width cannot be negative"));
     }
     let unit = unit(name)?;
     Ok((Shape::Rectangle { width: width * unit, height: height * unit }, unit))
 }
 
-fn distance_text(distance: f64) -> Answer {
-    Answer::Bytes(format!("{distance:.4}").into_bytes())
+fn distance_text(distance: f64) -> CollectionReply {
+    CollectionReply::Bytes(format!("{distance:.4}").into_bytes())
 }
 
-fn coordinates(point: Point) -> Answer {
+fn coordinates(point: Point) -> CollectionReply {
     let text = |degrees: f64| {
         let text = format!("{degrees:.17}");
-        Answer::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
+        CollectionReply::Decimal(text.trim_end_matches('0').trim_end_matches('.').as_bytes().to_vec())
     };
-    Answer::Array(vec![text(point.longitude), text(point.latitude)])
+    CollectionReply::Array(vec![text(point.longitude), text(point.latitude)])
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::Keys;
+    use crate::testing::Keyspace;
 
     #[test]
-    fn answers_are_those_of_redis() {
+    fn replies_match_redis() {
         let lines = "
             geosearch key FROMMEMBER x BYRADIUS 1 m  = []
             geoadd key 13.361389 38.115556 Palermo 15.087269 37.502669 Catania = 2
@@ -412,11 +437,11 @@ mod tests {
             geosearch key FROMMEMBER x BYRADIUS 1 m  = ERR could not decode requested zset member
             geosearch key FROMMEMBER Palermo BYRADIUS 1 m ANY = ERR the ANY argument requires COUNT argument
             geoadd key 181 0 x                       = ERR invalid longitude,latitude pair 181.000000,0.000000";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 
     #[test]
-    fn what_is_found_is_stored() {
+    fn search_results_can_be_stored() {
         let lines = "
             geoadd from 0 0 center 1 0 east 0 2 north   = 3
             geosearchstore to from FROMLONLAT 0 0 BYRADIUS 200 km = 2
@@ -438,25 +463,25 @@ mod tests {
                 WITHDIST, WITHHASH and WITHCOORD options
             georadius_ro to 0 0 1 m STORE a             = ERR syntax error
             georadius to 0 0 1 m STORE                  = ERR syntax error";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 
     #[test]
-    fn searches_go_on_across_the_date_line() {
+    fn searches_wrap_around_the_date_line() {
         let lines = "
             geoadd key 180 0 east -180 0 west 179.99 0 near 179 0 far = 4
             geosearch key FROMLONLAT -179.99 0 BYRADIUS 3 km ASC = [west east near]";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 
     #[test]
-    fn what_is_in_the_middle_is_found_first() {
+    fn members_in_the_center_cell_are_found_first() {
         let lines = "
             geoadd key 45 65 middle -135 85.05 beyond-the-pole = 2
             georadiusbymember key middle 5009431 m             = [middle beyond-the-pole]
             georadiusbymember key middle 5009431 m COUNT 1 ANY = [middle]
             geoadd city -73.9902 40.7362 north -74.0131 40.7126 south = 2
             georadius city -73.9798 40.7598 10 km              = [south north]";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 }

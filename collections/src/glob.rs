@@ -1,6 +1,6 @@
 //! Redis's glob patterns (`KEYS`, `SCAN MATCH`, `CONFIG GET`).
 
-use crate::Refusal;
+use crate::CollectionError;
 
 /// Maximum length in bytes of a client's pattern, from its first `*` or `[` onward.
 const WILDCARD_PART_BYTES_MAX: usize = 512;
@@ -10,7 +10,7 @@ const WILDCARD_PART_BYTES_MAX: usize = 512;
 ///
 /// # Errors
 /// The part of the pattern after its literal prefix is too long.
-pub fn check(pattern: &[u8]) -> Result<(), Refusal> {
+pub fn check(pattern: &[u8]) -> Result<(), CollectionError> {
     let mut rest = pattern;
     loop {
         rest = match rest {
@@ -19,7 +19,7 @@ pub fn check(pattern: &[u8]) -> Result<(), Refusal> {
         };
     }
     if rest.len() > WILDCARD_PART_BYTES_MAX {
-        return Err(Refusal::text(
+        return Err(CollectionError::text(
             "ERR pattern is too long: the limit is 512 bytes from the first '*' or '['",
         ));
     }
@@ -49,7 +49,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
             continue;
         }
         let step = match text {
-            [byte, after @ ..] => one(pattern, *byte).map(|rest| (rest, after)),
+            [byte, after @ ..] => match_token(pattern, *byte).map(|rest| (rest, after)),
             [] if pattern.is_empty() => return true,
             [] => return false,
         };
@@ -78,18 +78,20 @@ fn skip_stars(pattern: &[u8]) -> &[u8] {
 
 /// Matches the first token of `pattern`, which is not a star, against `byte`. Returns the rest of the pattern
 /// on success.
-fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_token(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', rest @ ..] => class(rest, byte).and_then(|(inside, rest)| (!inside).then_some(rest)),
-        [b'[', rest @ ..] => class(rest, byte).and_then(|(inside, rest)| inside.then_some(rest)),
+        [b'[', b'^', rest @ ..] => {
+            match_class(rest, byte).and_then(|(inside, rest)| (!inside).then_some(rest))
+        }
+        [b'[', rest @ ..] => match_class(rest, byte).and_then(|(inside, rest)| inside.then_some(rest)),
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
     }
 }
 
 /// Returns whether `byte` is in the class, and the pattern after its `]`.
-fn class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
+fn match_class(mut rest: &[u8], byte: u8) -> Option<(bool, &[u8])> {
     let mut inside = false;
     loop {
         rest = match rest {
@@ -117,11 +119,11 @@ mod tests {
 
     use super::{is_literal, matches};
 
-    fn check(pattern: &str, yes: &[&str], no: &[&str]) {
-        for text in yes {
+    fn check(pattern: &str, matching: &[&str], non_matching: &[&str]) {
+        for text in matching {
             assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} matches {text}");
         }
-        for text in no {
+        for text in non_matching {
             assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} does not match {text}");
         }
     }
@@ -146,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_of_many_stars_takes_no_exponential_time() {
+    fn a_pattern_with_many_stars_does_not_take_exponential_time() {
         let pattern = "*a".repeat(900) + "*b";
         assert!(!matches(pattern.as_bytes(), "a".repeat(20_000).as_bytes()));
         assert!(matches("*a".repeat(2_000).as_bytes(), "a".repeat(5_000).as_bytes()));
     }
 
     #[test]
-    fn literal_patterns_are_known() {
+    fn literal_patterns_are_detected() {
         assert!(is_literal(b"maxmemory"));
         for pattern in ["a*", "?", "[a]", r"\a"] {
             assert!(!is_literal(pattern.as_bytes()));
@@ -161,22 +163,22 @@ mod tests {
     }
 
     /// Naive reference matcher for `?`, `*` and literals. Takes exponential time, so use only on short texts.
-    fn matches_by_the_book(pattern: &[u8], text: &[u8]) -> bool {
+    fn reference_matches(pattern: &[u8], text: &[u8]) -> bool {
         match (pattern, text) {
             ([], []) => true,
             ([b'*', rest @ ..], _) => {
-                (0..=text.len()).any(|taken| matches_by_the_book(rest, text.split_at(taken).1))
+                (0..=text.len()).any(|taken| reference_matches(rest, text.split_at(taken).1))
             }
-            ([b'?', rest @ ..], [_, after @ ..]) => matches_by_the_book(rest, after),
-            ([literal, rest @ ..], [byte, after @ ..]) => literal == byte && matches_by_the_book(rest, after),
+            ([b'?', rest @ ..], [_, after @ ..]) => reference_matches(rest, after),
+            ([literal, rest @ ..], [byte, after @ ..]) => literal == byte && reference_matches(rest, after),
             _ => false,
         }
     }
 
     proptest! {
         #[test]
-        fn globs_of_stars_and_marks_match_by_the_book(pattern in "[ab*?]{0,8}", text in "[ab]{0,10}") {
-            let expected = matches_by_the_book(pattern.as_bytes(), text.as_bytes());
+        fn wildcards_match_as_in_the_reference_matcher(pattern in "[ab*?]{0,8}", text in "[ab]{0,10}") {
+            let expected = reference_matches(pattern.as_bytes(), text.as_bytes());
             assert_eq!(matches(pattern.as_bytes(), text.as_bytes()), expected, "{pattern} {text}");
         }
 
@@ -187,7 +189,7 @@ mod tests {
         }
 
         #[test]
-        fn any_pattern_ends_with_an_answer(pattern in "[\\[\\]^*?a-c\\\\-]{0,40}", text in "[a-c]{0,60}") {
+        fn matching_terminates_for_any_pattern(pattern in "[\\[\\]^*?a-c\\\\-]{0,40}", text in "[a-c]{0,60}") {
             let _ = matches(pattern.as_bytes(), text.as_bytes());
             assert!(matches(b"*", text.as_bytes()));
         }

@@ -1,170 +1,179 @@
 //! Hash commands.
 
-use gyre_storage::{Element, Kind};
+use gyre_storage::{Element, ElementKind};
 
+use crate::args::integer;
 use crate::extended::Extended;
 use crate::limits::check_repetitions;
-use crate::random::draw;
-use crate::words::integer;
-use crate::{Answer, Command, Draft, Refusal};
+use crate::random::sample_reply;
+use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 
-pub(crate) const COMMANDS: &[Command] = &[
-    Command { name: "hset", run: hset },
-    Command { name: "hsetnx", run: hsetnx },
-    Command { name: "hmset", run: hmset },
-    Command { name: "hget", run: hget },
-    Command { name: "hmget", run: hmget },
-    Command { name: "hdel", run: hdel },
-    Command { name: "hexists", run: hexists },
-    Command { name: "hlen", run: hlen },
-    Command { name: "hstrlen", run: hstrlen },
-    Command { name: "hkeys", run: hkeys },
-    Command { name: "hvals", run: hvals },
-    Command { name: "hgetall", run: hgetall },
-    Command { name: "hincrby", run: hincrby },
-    Command { name: "hincrbyfloat", run: hincrbyfloat },
-    Command { name: "hrandfield", run: hrandfield },
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
+    SingleKeyCommand { name: "hset", run: hset },
+    SingleKeyCommand { name: "hsetnx", run: hsetnx },
+    SingleKeyCommand { name: "hmset", run: hmset },
+    SingleKeyCommand { name: "hget", run: hget },
+    SingleKeyCommand { name: "hmget", run: hmget },
+    SingleKeyCommand { name: "hdel", run: hdel },
+    SingleKeyCommand { name: "hexists", run: hexists },
+    SingleKeyCommand { name: "hlen", run: hlen },
+    SingleKeyCommand { name: "hstrlen", run: hstrlen },
+    SingleKeyCommand { name: "hkeys", run: hkeys },
+    SingleKeyCommand { name: "hvals", run: hvals },
+    SingleKeyCommand { name: "hgetall", run: hgetall },
+    SingleKeyCommand { name: "hincrby", run: hincrby },
+    SingleKeyCommand { name: "hincrbyfloat", run: hincrbyfloat },
+    SingleKeyCommand { name: "hrandfield", run: hrandfield },
 ];
 
-const KIND: Kind = Kind::Hash;
+const KIND: ElementKind = ElementKind::Hash;
 
 /// `HSET key field value …`: the number of fields added.
-fn hset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    put_all(key, words, "ERR wrong number of arguments for 'hset' command").map(Answer::count)
+fn hset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    put_all(key, args, "ERR wrong number of arguments for 'hset' command").map(CollectionReply::count)
 }
 
 /// `HMSET key field value …`.
-fn hmset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    put_all(key, words, "ERR wrong number of arguments for 'hmset' command").map(|_| Answer::Ok)
+fn hmset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CollectionReply::Ok)
 }
 
 /// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error for a field without a
 /// value.
-fn put_all(key: &mut Draft, words: &[&[u8]], odd: &'static str) -> Result<usize, Refusal> {
-    let (pairs, rest) = words.as_chunks::<2>();
+fn put_all(
+    key: &mut KeyWriteSet,
+    args: &[&[u8]],
+    arity_error: &'static str,
+) -> Result<usize, CollectionError> {
+    let (pairs, rest) = args.as_chunks::<2>();
     if pairs.is_empty() || !rest.is_empty() {
-        return Err(Refusal::text(odd));
+        return Err(CollectionError::text(arity_error));
     }
-    key.require(KIND)?;
+    key.check_kind(KIND)?;
     Ok(pairs.iter().filter(|[field, value]| key.put(KIND, field, value)).count())
 }
 
 /// `HSETNX key field value`: whether the field was added. An existing field is left unchanged.
-fn hsetnx(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    let &[field, value] = words else { return Err(Refusal::SYNTAX) };
-    Ok(Answer::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
+fn hsetnx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let &[field, value] = args else { return Err(CollectionError::SYNTAX) };
+    Ok(CollectionReply::flag(key.get(KIND, field).is_none() && key.put(KIND, field, value)))
 }
 
 /// `HGET key field`.
-fn hget(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(words.first().map_or(Answer::Nil, |field| value_of(key, field)))
+fn hget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(args.first().map_or(CollectionReply::Nil, |field| value_of(key, field)))
 }
 
 /// `HMGET key field …`.
-fn hmget(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    let fields: Vec<Option<&Element>> = words.iter().map(|field| key.get(KIND, field)).collect();
+fn hmget(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let fields: Vec<Option<&Element>> = args.iter().map(|field| key.get(KIND, field)).collect();
     check_repetitions(fields.iter().copied().flatten(), |field| field.value().len())?;
-    Ok(Answer::Array(fields.into_iter().map(|field| field.map_or(Answer::Nil, value)).collect()))
+    Ok(CollectionReply::Array(
+        fields.into_iter().map(|field| field.map_or(CollectionReply::Nil, value)).collect(),
+    ))
 }
 
-fn value_of(key: &Draft, field: &[u8]) -> Answer {
-    key.get(KIND, field).map_or(Answer::Nil, value)
+fn value_of(key: &KeyWriteSet, field: &[u8]) -> CollectionReply {
+    key.get(KIND, field).map_or(CollectionReply::Nil, value)
 }
 
 /// `HDEL key field …`: the number of fields removed.
-fn hdel(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::count(words.iter().filter(|field| key.remove(KIND, field)).count()))
+fn hdel(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(args.iter().filter(|field| key.remove(KIND, field)).count()))
 }
 
 /// `HEXISTS key field`.
-fn hexists(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::flag(words.first().is_some_and(|field| key.get(KIND, field).is_some())))
+fn hexists(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::flag(args.first().is_some_and(|field| key.get(KIND, field).is_some())))
 }
 
 /// `HLEN key`: the number of fields.
-fn hlen(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::count(key.len(KIND)))
+fn hlen(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `HSTRLEN key field`: the length of the value in bytes.
-fn hstrlen(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    let field = words.first().and_then(|field| key.get(KIND, field));
-    Ok(Answer::count(field.map_or(0, |field| field.value().len())))
+fn hstrlen(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    let field = args.first().and_then(|field| key.get(KIND, field));
+    Ok(CollectionReply::count(field.map_or(0, |field| field.value().len())))
 }
 
 /// `HKEYS key`.
-fn hkeys(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::Array(key.iter(KIND, 0).map(name).collect()))
+fn hkeys(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::Array(key.iter(KIND, 0).map(name).collect()))
 }
 
 /// `HVALS key`.
-fn hvals(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::Array(key.iter(KIND, 0).map(value).collect()))
+fn hvals(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::Array(key.iter(KIND, 0).map(value).collect()))
 }
 
 /// `HGETALL key`.
-fn hgetall(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
+fn hgetall(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
     let mut all = Vec::with_capacity(2 * key.len(KIND));
     key.iter(KIND, 0).for_each(|field| all.extend([name(field), value(field)]));
-    Ok(Answer::Map(all))
+    Ok(CollectionReply::Map(all))
 }
 
-fn name(field: &Element) -> Answer {
-    Answer::bytes(field.name())
+fn name(field: &Element) -> CollectionReply {
+    CollectionReply::bytes(field.name())
 }
 
-fn value(field: &Element) -> Answer {
-    Answer::bytes(field.value())
+fn value(field: &Element) -> CollectionReply {
+    CollectionReply::bytes(field.value())
 }
 
 /// `HINCRBY key field increment`.
-fn hincrby(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[field, increment] = words else { return Err(Refusal::SYNTAX) };
+fn hincrby(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
     let increment = integer(increment)?;
-    key.require(KIND)?;
-    let present = key.get(KIND, field).map_or(Ok(0), |field| integer(field.value()));
-    let present = present.map_err(|_| Refusal::text("ERR hash value is not an integer"))?;
-    let sum = present.checked_add(increment);
-    let sum = sum.ok_or(Refusal::text("ERR increment or decrement would overflow"))?;
+    key.check_kind(KIND)?;
+    let current = key.get(KIND, field).map_or(Ok(0), |field| integer(field.value()));
+    let current = current.map_err(|_| CollectionError::text("ERR hash value is not an integer"))?;
+    let sum = current.checked_add(increment);
+    let sum = sum.ok_or(CollectionError::text("ERR increment or decrement would overflow"))?;
     key.put(KIND, field, sum.to_string().as_bytes());
-    Ok(Answer::Integer(sum))
+    Ok(CollectionReply::Integer(sum))
 }
 
 /// `HINCRBYFLOAT key field increment`.
-fn hincrbyfloat(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[field, increment] = words else { return Err(Refusal::SYNTAX) };
-    let increment = Extended::parse(increment).ok_or(Refusal::NOT_A_FLOAT)?;
-    let increment = increment.plus(Extended::ZERO).ok_or(Refusal::text("ERR value is NaN or Infinity"))?;
-    key.require(KIND)?;
-    let present = key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
-    let present = present.ok_or(Refusal::text("ERR hash value is not a float"))?;
-    let sum = present.plus(increment).ok_or(Refusal::text("ERR increment would produce NaN or Infinity"))?;
+fn hincrbyfloat(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[field, increment] = args else { return Err(CollectionError::SYNTAX) };
+    let increment = Extended::parse(increment).ok_or(CollectionError::NOT_A_FLOAT)?;
+    let increment =
+        increment.checked_add(Extended::ZERO).ok_or(CollectionError::text("ERR value is NaN or Infinity"))?;
+    key.check_kind(KIND)?;
+    let current = key.get(KIND, field).map_or(Some(Extended::ZERO), |field| Extended::parse(field.value()));
+    let current = current.ok_or(CollectionError::text("ERR hash value is not a float"))?;
+    let sum = current
+        .checked_add(increment)
+        .ok_or(CollectionError::text("ERR increment would produce NaN or Infinity"))?;
     let sum = sum.to_text().into_bytes();
     key.put(KIND, field, &sum);
-    Ok(Answer::Bytes(sum))
+    Ok(CollectionReply::Bytes(sum))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`.
-fn hrandfield(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    draw(key, KIND, words, "withvalues", value)
+fn hrandfield(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    sample_reply(key, KIND, args, "withvalues", value)
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::Keys;
+    use crate::testing::Keyspace;
 
     #[test]
-    fn answers_are_those_of_redis() {
+    fn replies_match_redis() {
         let lines = "
             hget key a                   = nil
             hgetall key                  = {}
@@ -209,6 +218,6 @@ mod tests {
             hdel key d                   = 1
             sadd key a                   = 1
             hlen key                     = WRONGTYPE Operation against a key holding the wrong kind of value";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 }

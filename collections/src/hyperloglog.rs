@@ -1,46 +1,46 @@
 //! `PFADD`, `PFCOUNT` and `PFMERGE`: HyperLogLog cardinality estimation in 12 kB.
 //! [`gyre_storage::hyperloglog`] defines the format.
 
-use gyre_storage::hyperloglog::{HyperLogLog, INDEX_BITS, NoHyperLogLog};
+use gyre_storage::hyperloglog::{HyperLogLog, HyperLogLogError, INDEX_BITS};
 
-use crate::{Answer, Command, Draft, Refusal};
+use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand};
 
 /// Number of hash bits left after the register index. A register's maximum value is one more than this.
 const RANK_BITS: u32 = 64 - INDEX_BITS;
 
-pub(crate) const COMMANDS: &[Command] =
-    &[Command { name: "pfadd", run: add }, Command { name: "gyre.pfmerge", run: merge }];
+pub(crate) const COMMANDS: &[SingleKeyCommand] =
+    &[SingleKeyCommand { name: "pfadd", run: add }, SingleKeyCommand { name: "gyre.pfmerge", run: merge }];
 
-impl From<NoHyperLogLog> for Refusal {
-    fn from(error: NoHyperLogLog) -> Refusal {
-        Refusal(error.to_string().into())
+impl From<HyperLogLogError> for CollectionError {
+    fn from(error: HyperLogLogError) -> CollectionError {
+        CollectionError(error.to_string().into())
     }
 }
 
 /// `PFADD [element …]`: 1 if the HyperLogLog was changed or created.
-fn add(key: &mut Draft, elements: &[&[u8]]) -> Result<Answer, Refusal> {
+fn add(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let is_new = key.add_to_sketch(|sketch| {
         elements
             .iter()
-            .map(|element| place(element))
+            .map(|element| register_and_rank(element))
             .fold(false, |is_new, (index, rank)| sketch.raise(index, rank) || is_new)
     })?;
-    Ok(Answer::Integer(is_new.into()))
+    Ok(CollectionReply::Integer(is_new.into()))
 }
 
 /// The last step of `PFMERGE`: merges the HyperLogLogs `strings` into the key.
-fn merge(key: &mut Draft, strings: &[&[u8]]) -> Result<Answer, Refusal> {
+fn merge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let others = union(strings)?;
     key.add_to_sketch(|sketch| sketch.merge(&others))?;
-    Ok(Answer::Ok)
+    Ok(CollectionReply::Ok)
 }
 
 /// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs `strings`.
-pub fn count(strings: &[&[u8]]) -> Result<u64, Refusal> {
+pub fn count(strings: &[&[u8]]) -> Result<u64, CollectionError> {
     Ok(estimate(&union(strings)?))
 }
 
-fn union(strings: &[&[u8]]) -> Result<HyperLogLog, Refusal> {
+fn union(strings: &[&[u8]]) -> Result<HyperLogLog, CollectionError> {
     let mut union = HyperLogLog::default();
     for string in strings {
         union.merge(&HyperLogLog::read(string)?);
@@ -49,7 +49,7 @@ fn union(strings: &[&[u8]]) -> Result<HyperLogLog, Refusal> {
 }
 
 /// An element's register index and rank: the position of the first 1 bit in the rest of its hash.
-fn place(element: &[u8]) -> (usize, u8) {
+fn register_and_rank(element: &[u8]) -> (usize, u8) {
     let hash = murmur(element);
     let index = usize::try_from(hash & ((1 << INDEX_BITS) - 1)).unwrap_or_default();
     let rank = (hash >> INDEX_BITS | 1 << RANK_BITS).trailing_zeros() + 1;
@@ -74,21 +74,21 @@ fn murmur(bytes: &[u8]) -> u64 {
 }
 
 /// Ertl 2017, "New cardinality estimation algorithms for HyperLogLog sketches", algorithm 6.
-fn estimate(all: &HyperLogLog) -> u64 {
+fn estimate(registers: &HyperLogLog) -> u64 {
     let mut counts = [0u32; 64];
-    for rank in all.registers() {
+    for rank in registers.registers() {
         if let Some(count) = counts.get_mut(usize::from(rank)) {
             *count += 1;
         }
     }
-    let all = f64::from(1 << INDEX_BITS);
+    let registers = f64::from(1 << INDEX_BITS);
     let count = |rank: u32| counts.get(rank as usize).copied().map_or(0.0, f64::from);
-    let mut sum = all * tau((all - count(RANK_BITS + 1)) / all);
+    let mut sum = registers * tau((registers - count(RANK_BITS + 1)) / registers);
     for rank in (1..=RANK_BITS).rev() {
         sum = (sum + count(rank)) * 0.5;
     }
-    sum += all * sigma(count(0) / all);
-    let estimate = (0.5 / std::f64::consts::LN_2 * all * all / sum).round();
+    sum += registers * sigma(count(0) / registers);
+    let estimate = (0.5 / std::f64::consts::LN_2 * registers * registers / sum).round();
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
@@ -98,11 +98,11 @@ fn estimate(all: &HyperLogLog) -> u64 {
 }
 
 /// Ertl's sigma function: the correction for registers that are zero.
-fn sigma(share: f64) -> f64 {
-    if share == 1.0 {
+fn sigma(fraction: f64) -> f64 {
+    if fraction == 1.0 {
         return f64::INFINITY;
     }
-    let (mut power, mut factor, mut sum) = (share, 1.0, share);
+    let (mut power, mut factor, mut sum) = (fraction, 1.0, fraction);
     loop {
         power *= power;
         let last = sum;
@@ -115,11 +115,11 @@ fn sigma(share: f64) -> f64 {
 }
 
 /// Ertl's tau function: the correction for saturated registers.
-fn tau(share: f64) -> f64 {
-    if share == 0.0 || share == 1.0 {
+fn tau(fraction: f64) -> f64 {
+    if fraction == 0.0 || fraction == 1.0 {
         return 0.0;
     }
-    let (mut root, mut factor, mut sum) = (share, 1.0, 1.0 - share);
+    let (mut root, mut factor, mut sum) = (fraction, 1.0, 1.0 - fraction);
     loop {
         root = root.sqrt();
         let last = sum;
@@ -138,51 +138,54 @@ mod tests {
     use super::*;
 
     /// The encoded HyperLogLog of `element 1`, `element 2` and so on.
-    fn of(numbers: std::ops::Range<u32>) -> Vec<u8> {
+    fn encode_range(numbers: std::ops::Range<u32>) -> Vec<u8> {
         let mut all = HyperLogLog::default();
         for number in numbers {
-            let (index, rank) = place(format!("element {number}").as_bytes());
+            let (index, rank) = register_and_rank(format!("element {number}").as_bytes());
             all.raise(index, rank);
         }
         all.into_string()
     }
 
     #[test]
-    fn counts_are_those_of_redis() {
-        for (elements, counted) in
+    fn estimates_match_redis() {
+        for (elements, expected) in
             [(0, 0), (1, 1), (10, 10), (1_000, 1_003), (20_000, 19_988), (300_000, 301_212)]
         {
-            assert_eq!(count(&[&of(1..elements + 1)]), Ok(counted), "{elements}");
+            assert_eq!(count(&[&encode_range(1..elements + 1)]), Ok(expected), "{elements}");
         }
         assert_eq!(count(&[]), Ok(0));
     }
 
     #[test]
-    fn a_union_is_as_if_all_had_been_added_to_one() {
-        let (one, other, all) = (of(1..700), of(500..2_000), of(1..2_000));
+    fn a_union_equals_adding_all_elements_to_one_hyperloglog() {
+        let (one, other, all) = (encode_range(1..700), encode_range(500..2_000), encode_range(1..2_000));
         assert_eq!(count(&[&one, &other]), count(&[&all]));
         assert_eq!(union(&[&one, &other]).map(HyperLogLog::into_string), Ok(all));
     }
 
     #[test]
-    fn what_redis_has_written_sparsely_is_read() {
+    fn the_sparse_encoding_of_redis_is_decoded() {
         // PFADD key a b c
         let sparse = b"HYLL\x01\0\0\0\0\0\0\0\0\0\0\x80\x60\xf3\x80\x50\xb1\x84\x4b\xfb\x80\x42\x5a";
         assert_eq!(count(&[sparse]), Ok(3));
         let mut read = HyperLogLog::read(sparse).unwrap();
         assert!(
-            [b"a", b"c"].iter().map(|element| place(*element)).all(|(index, rank)| !read.raise(index, rank))
+            [b"a", b"c"]
+                .iter()
+                .map(|element| register_and_rank(*element))
+                .all(|(index, rank)| !read.raise(index, rank))
         );
-        assert_eq!(count(&[&sparse[..20]]), Err(NoHyperLogLog::Corrupt.into()));
-        assert_eq!(count(&[b"HYLL"]), Err(NoHyperLogLog::Other.into()));
+        assert_eq!(count(&[&sparse[..20]]), Err(HyperLogLogError::Corrupt.into()));
+        assert_eq!(count(&[b"HYLL"]), Err(HyperLogLogError::WrongType.into()));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_hurt(body: Vec<u8>, encoding in 0u8..3) {
+        fn arbitrary_bytes_never_cause_a_panic(body: Vec<u8>, encoding in 0u8..3) {
             let _ = count(&[&body]);
             let _ = count(&[&[b"HYLL", &[encoding; 12][..], &body].concat()]);
-            let mut dense = of(0..0);
+            let mut dense = encode_range(0..0);
             dense.iter_mut().skip(16).zip(body.iter().cycle()).for_each(|(to, byte)| *to = *byte);
             assert!(count(&[&dense]).is_ok());
         }

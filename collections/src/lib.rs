@@ -5,59 +5,59 @@
 //! patch ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs again, so it
 //! must depend only on its write set and its arguments.
 //!
-//! A [multi-key command](ManyKeys) runs on the client's node. It only reads its source keys, and may return a
+//! A [multi-key command](MultiKeyCommand) runs on the client's node. It only reads its source keys, and may return a
 //! value that replaces a destination key.
 
 mod algebra;
-mod answer;
-mod area;
-mod draft;
+mod args;
 mod dump;
 pub mod extended;
 mod geo;
+mod geohash;
 pub mod glob;
 mod hash;
 pub mod hyperloglog;
 mod limits;
 mod list;
-mod many;
-mod named;
+mod multi_key;
+mod named_elements;
 mod random;
 mod replace;
+mod reply;
 mod scan;
 mod score;
 mod set;
 mod sort;
-mod sorted;
+mod sorted_set;
 pub mod stream;
 #[cfg(test)]
 mod testing;
-mod words;
+mod write_set;
 
-pub use answer::{Answer, Malformed, Refusal};
-pub use draft::{Draft, End, Surroundings, actor};
-pub use dump::{check_restorable, dumped, restored};
-pub use many::{Combined, Keys, ManyKeys, RunMany, Stored};
-pub use named::places;
-pub use replace::replacement;
-pub use sort::{Lookup, Sorted, Sorting};
+pub use dump::{check_restorable, from_rdb, to_rdb};
+pub use multi_key::{KeyPositions, MultiKeyCommand, MultiKeyHandler, MultiKeyResult, NewCollection};
+pub use named_elements::named_element_ids;
+pub use replace::replace_args;
+pub use reply::{CollectionError, CollectionReply, MalformedReply};
+pub use sort::{SortLookup, SortOptions, SortResult};
+pub use write_set::{CommandEnv, End, KeyWriteSet, actor};
 
 /// A command's handler. `args` are the arguments after the key.
-pub type Run = fn(&mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal>;
+pub type SingleKeyHandler = fn(&mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError>;
 
 /// A single-key command.
 #[derive(Clone, Copy, Debug)]
-pub struct Command {
+pub struct SingleKeyCommand {
     /// The name, in lowercase.
     pub name: &'static str,
-    pub run: Run,
+    pub run: SingleKeyHandler,
 }
 
 /// All single-key commands.
-const COMMANDS: &[&[Command]] = &[
+const COMMANDS: &[&[SingleKeyCommand]] = &[
     hash::COMMANDS,
     set::COMMANDS,
-    sorted::COMMANDS,
+    sorted_set::COMMANDS,
     geo::COMMANDS,
     list::COMMANDS,
     scan::COMMANDS,
@@ -67,10 +67,11 @@ const COMMANDS: &[&[Command]] = &[
 ];
 
 /// All multi-key commands.
-const MANY_KEYS: &[&[ManyKeys]] = &[algebra::COMMANDS, sorted::MANY_KEYS, geo::MANY_KEYS];
+const MULTI_KEY_COMMANDS: &[&[MultiKeyCommand]] =
+    &[algebra::COMMANDS, sorted_set::MULTI_KEY_COMMANDS, geo::MULTI_KEY_COMMANDS];
 
 /// Commands that may add data. All others are allowed even when the disk is full.
-const ADDING: &[&str] = &[
+const DATA_ADDING_COMMANDS: &[&str] = &[
     "hset",
     "hsetnx",
     "hmset",
@@ -96,20 +97,20 @@ const ADDING: &[&str] = &[
 ];
 
 /// Whether the single-key command `name` may add data. Ignores case.
-pub fn takes_room(name: &[u8]) -> bool {
-    ADDING.iter().any(|adding| adding.as_bytes().eq_ignore_ascii_case(name))
+pub fn may_add_data(name: &[u8]) -> bool {
+    DATA_ADDING_COMMANDS.iter().any(|command| command.as_bytes().eq_ignore_ascii_case(name))
 }
 
 /// Looks up a single-key command by name, ignoring case.
-pub fn find(name: &[u8]) -> Option<Command> {
+pub fn find(name: &[u8]) -> Option<SingleKeyCommand> {
     let mut commands = COMMANDS.iter().copied().flatten();
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()
 }
 
 /// Looks up a multi-key command by name, ignoring case. `GEORADIUS` and `GEORADIUSBYMEMBER` are found both
 /// here, for all their forms, and by [`find`], for the forms that store nothing.
-pub fn find_many(name: &[u8]) -> Option<ManyKeys> {
-    let mut commands = MANY_KEYS.iter().copied().flatten();
+pub fn find_multi_key(name: &[u8]) -> Option<MultiKeyCommand> {
+    let mut commands = MULTI_KEY_COMMANDS.iter().copied().flatten();
     commands.find(|command| command.name.as_bytes().eq_ignore_ascii_case(name)).copied()
 }
 
@@ -118,23 +119,29 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::Keys;
+    use crate::testing::Keyspace;
 
     #[test]
-    fn commands_are_called_what_redis_calls_them_and_once() {
+    fn command_names_are_lowercase_and_unique() {
         let mut names: Vec<&str> = COMMANDS.iter().copied().flatten().map(|command| command.name).collect();
-        names.extend(MANY_KEYS.iter().copied().flatten().map(|command| command.name));
+        names.extend(MULTI_KEY_COMMANDS.iter().copied().flatten().map(|command| command.name));
         assert!(names.iter().all(|name| name.bytes().all(|byte| !byte.is_ascii_uppercase())));
         names.sort_unstable();
-        let twice: Vec<&str> =
+        let duplicates: Vec<&str> =
             names.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-        assert_eq!(twice, ["georadius", "georadiusbymember"], "only these two have both a single-key and a multi-key form");
-        assert!(find(b"HGetAll").is_some() && find_many(b"ZUnionStore").is_some() && find(b"get").is_none());
+        assert_eq!(
+            duplicates,
+            ["georadius", "georadiusbymember"],
+            "only these two have both a single-key and a multi-key form"
+        );
+        assert!(
+            find(b"HGetAll").is_some() && find_multi_key(b"ZUnionStore").is_some() && find(b"get").is_none()
+        );
     }
 
     #[test]
-    fn what_changes_nothing_writes_nothing() {
-        for (made, idle) in [
+    fn a_no_op_command_produces_an_empty_patch() {
+        for (setup, no_op) in [
             ("sadd a b", "sadd b a a"),
             ("sadd a", "srem b"),
             ("sadd a", "spop 0"),
@@ -153,31 +160,31 @@ mod tests {
             ("rpush a b", "linsert before c d"),
             ("rpush a b", "lpop 0"),
         ] {
-            let mut keys = Keys::default();
-            keys.ask(&made.replacen(' ', " key ", 1));
-            let mut key = keys.draft(b"key");
-            testing::run(&mut key, idle).unwrap();
-            assert!(key.into_patch().is_empty(), "{idle}");
+            let mut keys = Keyspace::default();
+            keys.query(&setup.replacen(' ', " key ", 1));
+            let mut key = keys.write_set(b"key");
+            testing::run(&mut key, no_op).unwrap();
+            assert!(key.into_patch().is_empty(), "{no_op}");
         }
     }
 
     proptest! {
         #[test]
-        fn no_words_make_a_command_panic_and_what_is_refused_changes_nothing(
-            words in prop::collection::vec("[a-c]|-?[0-9]{1,3}|-9223372036854775808|limit|count|match|withvalues|", 0..6)
+        fn commands_never_panic_and_rejected_commands_change_nothing(
+            args in prop::collection::vec("[a-c]|-?[0-9]{1,3}|-9223372036854775808|limit|count|match|withvalues|", 0..6)
         ) {
-            let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
+            let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
             for command in COMMANDS.iter().copied().flatten() {
-                let mut key = testing::draft(1);
+                let mut key = testing::empty_write_set(1);
                 for _ in 0..2 {
                     let before = key.clone().into_patch();
-                    let is_refused = (command.run)(&mut key, &words).is_err();
-                    prop_assert!(!is_refused || key.clone().into_patch() == before, "{}: {words:?}", command.name);
+                    let is_rejected = (command.run)(&mut key, &args).is_err();
+                    prop_assert!(!is_rejected || key.clone().into_patch() == before, "{}: {args:?}", command.name);
                 }
             }
-            for command in MANY_KEYS.iter().copied().flatten() {
-                let keys = (command.keys)(&words).map_or(0, |keys| words[keys.sources].len());
-                let _ = (command.run)(&vec![testing::draft(1); keys], &words);
+            for command in MULTI_KEY_COMMANDS.iter().copied().flatten() {
+                let keys = (command.keys)(&args).map_or(0, |keys| args[keys.sources].len());
+                let _ = (command.run)(&vec![testing::empty_write_set(1); keys], &args);
             }
         }
     }

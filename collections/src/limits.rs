@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use gyre_storage::{Element, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
 
-use crate::Refusal;
+use crate::CollectionError;
 
 /// Maximum number of bytes that repetitions of the same elements may add to a reply. Redis has no limit, and
 /// continues until it runs out of memory.
@@ -18,7 +18,7 @@ const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 pub(crate) fn check_repetitions<'a>(
     elements: impl Iterator<Item = &'a Element> + Clone,
     reply_bytes: impl Fn(&Element) -> usize,
-) -> Result<(), Refusal> {
+) -> Result<(), CollectionError> {
     let (mut seen, mut bytes) = (BTreeSet::new(), 0);
     // Most replies are too small to need the set.
     let mut sums = elements.clone().scan(0, |sum, element| {
@@ -28,10 +28,10 @@ pub(crate) fn check_repetitions<'a>(
     if sums.all(|sum| sum <= REPEATED_REPLY_BYTES_MAX) {
         return Ok(());
     }
-    for element in elements.filter(|element| !seen.insert(element.place)) {
+    for element in elements.filter(|element| !seen.insert(element.id)) {
         bytes += reply_bytes(element);
         if bytes > REPEATED_REPLY_BYTES_MAX {
-            return Err(Refusal::text(
+            return Err(CollectionError::text(
                 "ERR repeated elements add more than 128 MiB to the reply: name each element once",
             ));
         }
@@ -40,9 +40,9 @@ pub(crate) fn check_repetitions<'a>(
 }
 
 /// Checks the name of a consumer group or a consumer.
-pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), Refusal> {
+pub(crate) fn check_stream_name(name: &[u8]) -> Result<(), CollectionError> {
     if name.len() > STREAM_NAME_BYTES_MAX {
-        return Err(Refusal::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
+        return Err(CollectionError::text("ERR group or consumer name is too long: the limit is 1024 bytes"));
     }
     Ok(())
 }
@@ -54,9 +54,9 @@ pub(crate) fn pending_entries_max(consumer: &[u8]) -> usize {
 }
 
 /// Checks that one command may store a pending entry for each of `consumers`.
-pub(crate) fn check_pending<'a>(consumers: impl Iterator<Item = &'a [u8]>) -> Result<(), Refusal> {
+pub(crate) fn check_pending<'a>(consumers: impl Iterator<Item = &'a [u8]>) -> Result<(), CollectionError> {
     if consumers.map(|name| repeated_name_bytes(name, 1)).sum::<usize>() > REPEATED_NAME_BYTES_MAX {
-        return Err(Refusal::text(
+        return Err(CollectionError::text(
             "ERR consumer name length times number of pending entries exceeds 64 MiB: use a shorter name, or fewer entries",
         ));
     }

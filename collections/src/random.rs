@@ -2,54 +2,58 @@
 
 use std::collections::BTreeSet;
 
-use gyre_storage::{Element, Kind};
+use gyre_storage::{Element, ElementKind};
 
+use crate::args::{is, negatable};
 use crate::limits::REPEATED_REPLY_BYTES_MAX;
-use crate::words::{is, negatable};
-use crate::{Answer, Draft, Refusal};
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-const OUT_OF_RANGE: Refusal = Refusal::text("ERR value is out of range");
+const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of range");
 
 /// Handles the arguments `[count [with_values]]`. Returns one element's name without a count, `count`
 /// distinct elements if it is positive, and `-count` elements with possible repeats if it is negative.
-pub(crate) fn draw(
-    key: &mut Draft,
-    kind: Kind,
-    words: &[&[u8]],
+pub(crate) fn sample_reply(
+    key: &mut KeyWriteSet,
+    kind: ElementKind,
+    args: &[&[u8]],
     with_values: &str,
-    value_of: fn(&Element) -> Answer,
-) -> Result<Answer, Refusal> {
-    let Some((count, options)) = words.split_first() else {
-        key.require(kind)?;
-        return Ok(key.random(kind).map_or(Answer::Nil, |element| Answer::bytes(element.name())));
+    value_of: fn(&Element) -> CollectionReply,
+) -> Result<CollectionReply, CollectionError> {
+    let Some((count, options)) = args.split_first() else {
+        key.check_kind(kind)?;
+        return Ok(key
+            .random(kind)
+            .map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.name())));
     };
     let count = negatable(count)?;
-    let times = count.unsigned_abs();
+    let draws = count.unsigned_abs();
     let has_values = match options {
         [] => false,
         [option] if is(option, with_values) => true,
-        _ => return Err(Refusal::SYNTAX),
+        _ => return Err(CollectionError::SYNTAX),
     };
-    if has_values && times > i64::MAX.unsigned_abs() / 2 {
+    if has_values && draws > i64::MAX.unsigned_abs() / 2 {
         return Err(OUT_OF_RANGE);
     }
-    key.require(kind)?;
+    key.check_kind(kind)?;
     let bytes_of =
         |element: &Element| element.name().len() + if has_values { element.value().len() } else { 0 };
     let chosen = match usize::try_from(count) {
-        Ok(count) => different(key, kind, count),
-        Err(_) => repeated(key, kind, times, bytes_of)?,
+        Ok(count) => sample_distinct(key, kind, count),
+        Err(_) => sample_with_replacement(key, kind, draws, bytes_of)?,
     };
-    let names = chosen.iter().map(|element| Answer::bytes(element.name()));
+    let names = chosen.iter().map(|element| CollectionReply::bytes(element.name()));
     Ok(if has_values {
-        Answer::Pairs(names.zip(chosen.iter().map(value_of)).flat_map(<[Answer; 2]>::from).collect())
+        CollectionReply::Pairs(
+            names.zip(chosen.iter().map(value_of)).flat_map(<[CollectionReply; 2]>::from).collect(),
+        )
     } else {
-        Answer::Array(names.collect())
+        CollectionReply::Array(names.collect())
     })
 }
 
 /// Samples `count` elements without replacement, or returns all if there are no more than that.
-pub(crate) fn different(key: &mut Draft, kind: Kind, count: usize) -> Vec<Element> {
+pub(crate) fn sample_distinct(key: &mut KeyWriteSet, kind: ElementKind, count: usize) -> Vec<Element> {
     let length = key.len(kind);
     if count >= length {
         return key.iter(kind, 0).cloned().collect();
@@ -69,20 +73,21 @@ pub(crate) fn different(key: &mut Draft, kind: Kind, count: usize) -> Vec<Elemen
 }
 
 /// Samples `draws` elements with replacement. Returns none if the collection is empty.
-fn repeated(
-    key: &mut Draft,
-    kind: Kind,
-    times: u64,
+fn sample_with_replacement(
+    key: &mut KeyWriteSet,
+    kind: ElementKind,
+    draws: u64,
     bytes_of: impl Fn(&Element) -> usize,
-) -> Result<Vec<Element>, Refusal> {
+) -> Result<Vec<Element>, CollectionError> {
     if key.len(kind) == 0 {
         return Ok(Vec::new());
     }
-    let least = times.saturating_mul(size_of::<Element>() as u64);
-    let mut room = (REPEATED_REPLY_BYTES_MAX as u64).checked_sub(least).ok_or(OUT_OF_RANGE)?;
+    let overhead_bytes = draws.saturating_mul(size_of::<Element>() as u64);
+    let mut remaining_bytes =
+        (REPEATED_REPLY_BYTES_MAX as u64).checked_sub(overhead_bytes).ok_or(OUT_OF_RANGE)?;
     let mut chosen = Vec::new();
-    for element in (0..times).map_while(|_| key.random(kind)) {
-        room = room.checked_sub(bytes_of(&element) as u64).ok_or(OUT_OF_RANGE)?;
+    for element in (0..draws).map_while(|_| key.random(kind)) {
+        remaining_bytes = remaining_bytes.checked_sub(bytes_of(&element) as u64).ok_or(OUT_OF_RANGE)?;
         chosen.push(element);
     }
     Ok(chosen)
@@ -93,12 +98,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{draft, run};
+    use crate::testing::{empty_write_set, run};
 
-    fn set(random: u32, length: u32) -> Draft {
-        let mut set = draft(random);
+    fn set(random: u32, length: u32) -> KeyWriteSet {
+        let mut set = empty_write_set(random);
         for member in 0..length {
-            set.put(Kind::Set, &member.to_be_bytes(), b"");
+            set.put(ElementKind::Set, &member.to_be_bytes(), b"");
         }
         set
     }
@@ -109,45 +114,45 @@ mod tests {
 
     proptest! {
         #[test]
-        fn different_elements_are_different(random: u32, length in 0u32..40, count in 0usize..60) {
+        fn samples_have_the_requested_size_and_distinct_ones_have_no_duplicates(random: u32, length in 0u32..40, count in 0usize..60) {
             let mut set = set(random, length);
-            let chosen = different(&mut set, Kind::Set, count);
+            let chosen = sample_distinct(&mut set, ElementKind::Set, count);
             prop_assert_eq!(chosen.len(), count.min(length as usize));
             prop_assert_eq!(names(&chosen).len(), chosen.len());
-            let times = if length == 0 { 0 } else { count };
-            prop_assert_eq!(repeated(&mut set, Kind::Set, count as u64, |_| 0).unwrap().len(), times);
+            let draws = if length == 0 { 0 } else { count };
+            prop_assert_eq!(sample_with_replacement(&mut set, ElementKind::Set, count as u64, |_| 0).unwrap().len(), draws);
         }
 
         #[test]
-        fn what_is_popped_is_gone_and_all_else_stays(random: u32, count in 0usize..60) {
+        fn spop_removes_exactly_the_members_it_returns(random: u32, count in 0usize..60) {
             let mut set = set(random, 40);
-            let Ok(Answer::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
-            prop_assert_eq!(popped.len() + set.len(Kind::Set), 40);
+            let Ok(CollectionReply::Set(popped)) = run(&mut set, &format!("spop {count}")) else { panic!() };
+            prop_assert_eq!(popped.len() + set.len(ElementKind::Set), 40);
             for member in popped {
-                let Answer::Bytes(name) = member else { panic!() };
-                prop_assert!(set.get(Kind::Set, &name).is_none());
+                let CollectionReply::Bytes(name) = member else { panic!() };
+                prop_assert!(set.get(ElementKind::Set, &name).is_none());
             }
         }
     }
 
     #[test]
-    fn each_element_is_as_likely() {
+    fn sampling_is_uniform() {
         let mut set = set(1, 10);
-        let mut times = [0; 10];
+        let mut counts = [0; 10];
         for _ in 0..10_000 {
-            for element in different(&mut set, Kind::Set, 3) {
-                times[element.name()[3] as usize] += 1;
+            for element in sample_distinct(&mut set, ElementKind::Set, 3) {
+                counts[element.name()[3] as usize] += 1;
             }
         }
-        assert!(times.iter().all(|times| (2_800..3_200).contains(times)), "{times:?}");
+        assert!(counts.iter().all(|counts| (2_800..3_200).contains(counts)), "{counts:?}");
     }
 
     #[test]
-    fn no_answer_fills_the_memory() {
+    fn oversized_samples_are_rejected() {
         let mut set = set(1, 1);
         assert_eq!(run(&mut set, "srandmember -9223372036854775807"), Err(OUT_OF_RANGE));
-        let mut hash = draft(1);
-        hash.put(Kind::Hash, b"field", &vec![0; 1 << 20]);
+        let mut hash = empty_write_set(1);
+        hash.put(ElementKind::Hash, b"field", &vec![0; 1 << 20]);
         assert_eq!(run(&mut hash, "hrandfield -1000 withvalues"), Err(OUT_OF_RANGE));
         assert!(run(&mut hash, "hrandfield -1000").is_ok());
     }

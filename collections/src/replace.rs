@@ -1,44 +1,48 @@
 //! `gyre.replace`: an internal command that overwrites a key with a new collection, for RENAME, COPY, SORT
 //! STORE and similar commands. Clients cannot call it.
 
-use gyre_storage::{Kind, UnixMillis};
+use gyre_storage::{ElementKind, UnixMillis};
 
-use crate::words::{integer, is};
-use crate::{Answer, Command, Draft, End, Refusal, Stored, stream};
+use crate::args::{integer, is};
+use crate::{CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, SingleKeyCommand, stream};
 
-pub(crate) const COMMANDS: &[Command] = &[Command { name: "gyre.replace", run: replace }];
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[SingleKeyCommand { name: "gyre.replace", run: replace }];
 
 /// Builds the arguments of `gyre.replace` that set a key to `collection` with `expiry`. With `only_if_absent`, the key
 /// must not exist yet.
-pub fn replacement(is_new: bool, expiry: Option<UnixMillis>, stored: Stored) -> Vec<Vec<u8>> {
-    let condition = if is_new { "nx" } else { "" };
-    let expiry = expiry.map_or(String::new(), |at| at.0.to_string());
-    let head = [condition.into(), expiry.into_bytes(), vec![stored.kind as u8]];
-    let elements = stored.elements.into_iter().flat_map(|(name, value)| [name, value]);
+pub fn replace_args(
+    only_if_absent: bool,
+    expiry: Option<UnixMillis>,
+    collection: NewCollection,
+) -> Vec<Vec<u8>> {
+    let condition = if only_if_absent { "nx" } else { "" };
+    let expiry = expiry.map_or(String::new(), |expires_at| expires_at.0.to_string());
+    let head = [condition.into(), expiry.into_bytes(), vec![collection.kind as u8]];
+    let elements = collection.elements.into_iter().flat_map(|(name, value)| [name, value]);
     head.into_iter().chain(elements).collect()
 }
 
 /// Replies OK, or nil if the key exists and the condition is `nx`.
-fn replace(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let [condition, expiry, kind, elements @ ..] = words else { return Err(Refusal::SYNTAX) };
-    let kind = kind.first().and_then(|code| Kind::of_code(*code)).ok_or(Refusal::SYNTAX)?;
+fn replace(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [condition, expiry, kind, elements @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let kind = kind.first().and_then(|code| ElementKind::from_code(*code)).ok_or(CollectionError::SYNTAX)?;
     if is(condition, "nx") && !key.is_absent() {
-        return Ok(Answer::Nil);
+        return Ok(CollectionReply::Nil);
     }
     if key.is_string() {
-        return Err(Refusal::WRONG_TYPE);
+        return Err(CollectionError::WRONG_TYPE);
     }
-    Kind::TYPES.into_iter().chain([Kind::Entry]).for_each(|kind| key.clear(kind));
+    ElementKind::TYPES.into_iter().chain([ElementKind::StreamEntry]).for_each(|kind| key.clear(kind));
     for pair in elements.chunks(2) {
         if let &[name, value] = pair {
             match kind {
-                Kind::List => key.push(End::Right, value),
-                Kind::Stream => stream::unpack(key, name, value),
+                ElementKind::List => key.push(End::Right, value),
+                ElementKind::Stream => stream::unpack_element(key, name, value),
                 _ => drop(key.put(kind, name, value)),
             }
         }
     }
-    let at = if expiry.is_empty() { None } else { Some(UnixMillis(integer(expiry)?.unsigned_abs())) };
-    key.expire(at);
-    Ok(Answer::Ok)
+    let expires_at = if expiry.is_empty() { None } else { Some(UnixMillis(integer(expiry)?.unsigned_abs())) };
+    key.expire(expires_at);
+    Ok(CollectionReply::Ok)
 }

@@ -3,72 +3,75 @@
 //! Elements are returned in element ID order, and the cursor is the position of the next one. The server
 //! therefore keeps no state between calls, and a full scan returns every element that exists throughout it.
 
-use gyre_storage::{Element, Kind, Place};
+use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::words::{integer, is};
-use crate::{Answer, Command, Draft, Refusal, glob, score};
+use crate::args::{integer, is};
+use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, glob, score};
 
-pub(crate) const COMMANDS: &[Command] = &[
-    Command { name: "hscan", run: hscan },
-    Command { name: "sscan", run: sscan },
-    Command { name: "zscan", run: zscan },
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
+    SingleKeyCommand { name: "hscan", run: hscan },
+    SingleKeyCommand { name: "sscan", run: sscan },
+    SingleKeyCommand { name: "zscan", run: zscan },
 ];
 
 /// Collections with at most this many elements are returned in one call, as in Redis.
-const SMALL: usize = 128;
+const SINGLE_CALL_LEN_MAX: usize = 128;
 /// A cursor is the upper 52 bits of an element ID, because clients may parse it as a float. Elements that
 /// share these bits are returned together.
-const CUT: u32 = 128 - 52;
-const BAD_CURSOR: Refusal = Refusal::text("ERR invalid cursor");
+const CURSOR_SHIFT: u32 = 128 - 52;
+const BAD_CURSOR: CollectionError = CollectionError::text("ERR invalid cursor");
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`: fields and values.
-fn hscan(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    scan(key, Kind::Hash, words, |field| Some(field.value().to_vec()))
+fn hscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    scan(key, ElementKind::Hash, args, |field| Some(field.value().to_vec()))
 }
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`.
-fn sscan(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    scan(key, Kind::Set, words, |_| None)
+fn sscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    scan(key, ElementKind::Set, args, |_| None)
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`: members and scores.
-fn zscan(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    scan(key, Kind::SortedSet, words, |member| Some(score::text(member.score())))
+fn zscan(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    scan(key, ElementKind::SortedSet, args, |member| Some(score::text(member.score())))
 }
 
 fn scan(
-    key: &Draft,
-    kind: Kind,
-    words: &[&[u8]],
+    key: &KeyWriteSet,
+    kind: ElementKind,
+    args: &[&[u8]],
     value_of: fn(&Element) -> Option<Vec<u8>>,
-) -> Result<Answer, Refusal> {
-    let (cursor, options) = words.split_first().ok_or(Refusal::SYNTAX)?;
+) -> Result<CollectionReply, CollectionError> {
+    let (cursor, options) = args.split_first().ok_or(CollectionError::SYNTAX)?;
     let cursor = parse_cursor(cursor)?;
-    key.require(kind)?;
+    key.check_kind(kind)?;
     let length = key.len(kind);
     // Redis does not parse the options if the key does not exist.
-    let options = if length == 0 { Options::NONE } else { Options::parse(options)? };
-    let (from, count) = if length <= SMALL {
-        (0, SMALL)
+    let options = if length == 0 { Options::DEFAULT } else { Options::parse(options)? };
+    let (from, count) = if length <= SINGLE_CALL_LEN_MAX {
+        (0, SINGLE_CALL_LEN_MAX)
     } else {
-        let at = u128::from(cursor).checked_mul(1 << CUT);
-        (at.map_or(length, |at| key.rank_of(Place { kind, at })), options.count)
+        let at = u128::from(cursor).checked_mul(1 << CURSOR_SHIFT);
+        (at.map_or(length, |at| key.rank_of(ElementId { kind, raw: at })), options.count)
     };
-    let (mut elements, mut told) = (key.iter(kind, from).peekable(), Vec::new());
-    let (mut looked_at, mut last) = (0, 0);
-    while let Some(element) = elements.next_if(|next| looked_at < count || cursor_of(next) == last) {
-        (looked_at, last) = (looked_at + 1, cursor_of(element));
+    let (mut elements, mut returned) = (key.iter(kind, from).peekable(), Vec::new());
+    let (mut examined, mut last) = (0, 0);
+    while let Some(element) = elements.next_if(|next| examined < count || cursor_of(next) == last) {
+        (examined, last) = (examined + 1, cursor_of(element));
         if options.pattern.is_none_or(|pattern| glob::matches(pattern, element.name())) {
-            told.push(Answer::bytes(element.name()));
-            told.extend(value_of(element).map(Answer::Bytes));
+            returned.push(CollectionReply::bytes(element.name()));
+            returned.extend(value_of(element).map(CollectionReply::Bytes));
         }
     }
     let next = elements.peek().map_or(0, |next| cursor_of(next));
-    Ok(Answer::Array(vec![Answer::Bytes(next.to_string().into_bytes()), Answer::Array(told)]))
+    Ok(CollectionReply::Array(vec![
+        CollectionReply::Bytes(next.to_string().into_bytes()),
+        CollectionReply::Array(returned),
+    ]))
 }
 
 fn cursor_of(element: &Element) -> u128 {
-    element.place.at >> CUT
+    element.id.raw >> CURSOR_SHIFT
 }
 
 struct Options<'a> {
@@ -78,11 +81,11 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    const NONE: Options<'static> = Options { pattern: None, count: 10 };
+    const DEFAULT: Options<'static> = Options { pattern: None, count: 10 };
 
-    fn parse(words: &[&'a [u8]]) -> Result<Options<'a>, Refusal> {
-        let mut options = Options::NONE;
-        for pair in words.chunks(2) {
+    fn parse(args: &[&'a [u8]]) -> Result<Options<'a>, CollectionError> {
+        let mut options = Options::DEFAULT;
+        for pair in args.chunks(2) {
             match pair {
                 [name, pattern] if is(name, "match") => {
                     glob::check(pattern)?;
@@ -90,9 +93,9 @@ impl<'a> Options<'a> {
                 }
                 [name, count] if is(name, "count") => {
                     let count = usize::try_from(integer(count)?).ok().filter(|count| *count > 0);
-                    options.count = count.ok_or(Refusal::SYNTAX)?;
+                    options.count = count.ok_or(CollectionError::SYNTAX)?;
                 }
-                _ => return Err(Refusal::SYNTAX),
+                _ => return Err(CollectionError::SYNTAX),
             }
         }
         Ok(options)
@@ -100,9 +103,9 @@ impl<'a> Options<'a> {
 }
 
 /// Parses an unsigned integer like C's `strtoul`: an empty string is 0, and -1 is the maximum.
-fn parse_cursor(word: &[u8]) -> Result<u64, Refusal> {
+fn parse_cursor(arg: &[u8]) -> Result<u64, CollectionError> {
     // Redis reads a C string.
-    let (is_negative, digits) = match word.split(|byte| *byte == 0).next().unwrap_or_default() {
+    let (is_negative, digits) = match arg.split(|byte| *byte == 0).next().unwrap_or_default() {
         [] => return Ok(0),
         [b'-', digits @ ..] => (true, digits),
         [b'+', digits @ ..] => (false, digits),
@@ -121,10 +124,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{Keys, draft, run};
+    use crate::testing::{Keyspace, empty_write_set, run};
 
     #[test]
-    fn answers_are_those_of_redis() {
+    fn replies_match_redis() {
         let lines = "
             hscan key 0 x                  = [0 []]
             hscan key x                    = ERR invalid cursor
@@ -145,17 +148,19 @@ mod tests {
             sscan key 0                    = [0 [a]]
             zadd sorted 1.5 a              = 1
             zscan sorted 0                 = [0 [a 1.5]]";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 
     /// Runs one `SSCAN` call, adds the members to `returned`, and returns the next cursor.
-    fn next(set: &mut Draft, cursor: &str, count: usize, told: &mut BTreeSet<Vec<u8>>) -> String {
-        let answer = run(set, &format!("sscan {cursor} count {count}"));
-        let Ok(Answer::Array(parts)) = answer else { panic!("{answer:?}") };
-        let [Answer::Bytes(cursor), Answer::Array(members)] = parts.as_slice() else { panic!("{parts:?}") };
-        assert!(members.len() <= count.max(SMALL));
-        told.extend(members.iter().map(|member| match member {
-            Answer::Bytes(name) => name.clone(),
+    fn next(set: &mut KeyWriteSet, cursor: &str, count: usize, returned: &mut BTreeSet<Vec<u8>>) -> String {
+        let reply = run(set, &format!("sscan {cursor} count {count}"));
+        let Ok(CollectionReply::Array(parts)) = reply else { panic!("{reply:?}") };
+        let [CollectionReply::Bytes(cursor), CollectionReply::Array(members)] = parts.as_slice() else {
+            panic!("{parts:?}")
+        };
+        assert!(members.len() <= count.max(SINGLE_CALL_LEN_MAX));
+        returned.extend(members.iter().map(|member| match member {
+            CollectionReply::Bytes(name) => name.clone(),
             _ => panic!("{member:?}"),
         }));
         String::from_utf8(cursor.clone()).unwrap()
@@ -163,46 +168,46 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_stays_is_told(length in 0u32..600, count in 1usize..200, changes: Vec<(u32, bool)>) {
-            let mut set = draft(1);
+        fn a_scan_returns_every_member_that_exists_throughout(length in 0u32..600, count in 1usize..200, changes: Vec<(u32, bool)>) {
+            let mut set = empty_write_set(1);
             for member in 0..length {
-                set.put(Kind::Set, &member.to_be_bytes(), b"");
+                set.put(ElementKind::Set, &member.to_be_bytes(), b"");
             }
-            let mut staying: BTreeSet<Vec<u8>> =
-                set.iter(Kind::Set, 0).map(|member| member.name().to_vec()).collect();
-            let (mut cursor, mut told) = ("0".to_owned(), BTreeSet::new());
+            let mut always_present: BTreeSet<Vec<u8>> =
+                set.iter(ElementKind::Set, 0).map(|member| member.name().to_vec()).collect();
+            let (mut cursor, mut returned) = ("0".to_owned(), BTreeSet::new());
             let mut changes = changes.into_iter();
             loop {
-                cursor = next(&mut set, &cursor, count, &mut told);
+                cursor = next(&mut set, &cursor, count, &mut returned);
                 if cursor == "0" {
                     break;
                 }
                 for (member, is_added) in changes.by_ref().take(3) {
                     let name = (member % 1_000).to_be_bytes();
                     if is_added {
-                        set.put(Kind::Set, &name, b"");
+                        set.put(ElementKind::Set, &name, b"");
                     } else {
-                        set.remove(Kind::Set, &name);
-                        staying.remove(&name[..]);
+                        set.remove(ElementKind::Set, &name);
+                        always_present.remove(&name[..]);
                     }
                 }
             }
-            prop_assert!(staying.is_subset(&told));
+            prop_assert!(always_present.is_subset(&returned));
         }
     }
 
     #[test]
-    fn elements_with_one_cursor_are_told_together() {
-        let mut set = draft(1);
+    fn the_cursor_is_the_id_prefix_of_the_next_element() {
+        let mut set = empty_write_set(1);
         for member in 0u32..200 {
-            set.put(Kind::Set, &member.to_be_bytes(), b"");
+            set.put(ElementKind::Set, &member.to_be_bytes(), b"");
         }
-        let cursors: Vec<u128> = set.iter(Kind::Set, 0).map(cursor_of).collect();
+        let cursors: Vec<u128> = set.iter(ElementKind::Set, 0).map(cursor_of).collect();
         assert!(cursors.is_sorted() && cursors.iter().all(|cursor| *cursor < 1 << 52));
-        let mut told = BTreeSet::new();
-        assert_eq!(next(&mut set, "0", 10, &mut told), cursors[10].to_string());
-        assert_eq!(told.len(), 10);
-        assert_eq!(next(&mut set, "18446744073709551615", 10, &mut told), "0");
-        assert_eq!(told.len(), 10);
+        let mut returned = BTreeSet::new();
+        assert_eq!(next(&mut set, "0", 10, &mut returned), cursors[10].to_string());
+        assert_eq!(returned.len(), 10);
+        assert_eq!(next(&mut set, "18446744073709551615", 10, &mut returned), "0");
+        assert_eq!(returned.len(), 10);
     }
 }

@@ -39,7 +39,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn scores_read_back(score in any::<f64>()) {
+        fn scores_round_trip_through_text(score in any::<f64>()) {
             let written = String::from_utf8(text(score)).unwrap();
             prop_assert_eq!(written.parse(), Ok(score));
         }

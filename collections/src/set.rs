@@ -1,93 +1,99 @@
 //! Set commands.
 
-use gyre_storage::{Element, Kind};
+use gyre_storage::{Element, ElementKind};
 
-use crate::random::{different, draw};
-use crate::{Answer, Command, Draft, Refusal, words};
+use crate::random::{sample_distinct, sample_reply};
+use crate::{CollectionError, CollectionReply, KeyWriteSet, SingleKeyCommand, args};
 
-pub(crate) const COMMANDS: &[Command] = &[
-    Command { name: "sadd", run: sadd },
-    Command { name: "srem", run: srem },
-    Command { name: "sismember", run: sismember },
-    Command { name: "smismember", run: smismember },
-    Command { name: "scard", run: scard },
-    Command { name: "smembers", run: smembers },
-    Command { name: "spop", run: spop },
-    Command { name: "srandmember", run: srandmember },
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
+    SingleKeyCommand { name: "sadd", run: sadd },
+    SingleKeyCommand { name: "srem", run: srem },
+    SingleKeyCommand { name: "sismember", run: sismember },
+    SingleKeyCommand { name: "smismember", run: smismember },
+    SingleKeyCommand { name: "scard", run: scard },
+    SingleKeyCommand { name: "smembers", run: smembers },
+    SingleKeyCommand { name: "spop", run: spop },
+    SingleKeyCommand { name: "srandmember", run: srandmember },
 ];
 
-const KIND: Kind = Kind::Set;
+const KIND: ElementKind = ElementKind::Set;
 
 /// `SADD key member …`: returns the number of members added.
-fn sadd(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::count(words.iter().filter(|member| key.add(KIND, member)).count()))
+fn sadd(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(args.iter().filter(|member| key.add(KIND, member)).count()))
 }
 
 /// `SREM key member …`: returns the number of members removed.
-fn srem(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::count(words.iter().filter(|member| key.remove(KIND, member)).count()))
+fn srem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(args.iter().filter(|member| key.remove(KIND, member)).count()))
 }
 
 /// `SISMEMBER key member`.
-fn sismember(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::flag(words.first().is_some_and(|member| key.get(KIND, member).is_some())))
+fn sismember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::flag(args.first().is_some_and(|member| key.get(KIND, member).is_some())))
 }
 
 /// `SMISMEMBER key member …`.
-fn smismember(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::Array(words.iter().map(|member| Answer::flag(key.get(KIND, member).is_some())).collect()))
+fn smismember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::Array(
+        args.iter().map(|member| CollectionReply::flag(key.get(KIND, member).is_some())).collect(),
+    ))
 }
 
 /// `SCARD key`: returns the number of members.
-fn scard(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::count(key.len(KIND)))
+fn scard(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `SMEMBERS key`.
-fn smembers(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::Set(key.iter(KIND, 0).map(name).collect()))
+fn smembers(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::Set(key.iter(KIND, 0).map(name).collect()))
 }
 
-fn name(member: &Element) -> Answer {
-    Answer::bytes(member.name())
+fn name(member: &Element) -> CollectionReply {
+    CollectionReply::bytes(member.name())
 }
 
 /// `SPOP key [count]`: removes and returns random members.
-fn spop(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let count = match words {
+fn spop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let count = match args {
         [] => None,
-        [count] => Some(words::count(count)?),
-        _ => return Err(Refusal::SYNTAX),
+        [count] => Some(args::count(count)?),
+        _ => return Err(CollectionError::SYNTAX),
     };
-    key.require(KIND)?;
-    let popped = different(key, KIND, count.unwrap_or(1));
+    key.check_kind(KIND)?;
+    let popped = sample_distinct(key, KIND, count.unwrap_or(1));
     for member in &popped {
-        key.remove_at(member.place);
+        key.remove_by_id(member.id);
     }
     let mut names = popped.iter().map(name);
-    Ok(if count.is_some() { Answer::Set(names.collect()) } else { names.next().unwrap_or(Answer::Nil) })
+    Ok(if count.is_some() {
+        CollectionReply::Set(names.collect())
+    } else {
+        names.next().unwrap_or(CollectionReply::Nil)
+    })
 }
 
 /// `SRANDMEMBER key [count]`.
-fn srandmember(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    if words.len() > 1 {
-        return Err(Refusal::SYNTAX);
+fn srandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    if args.len() > 1 {
+        return Err(CollectionError::SYNTAX);
     }
-    draw(key, KIND, words, "", name)
+    sample_reply(key, KIND, args, "", name)
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::Keys;
+    use crate::testing::Keyspace;
 
     #[test]
-    fn answers_are_those_of_redis() {
+    fn replies_match_redis() {
         let lines = "
             spop key                     = nil
             spop key 3                   = {}
@@ -118,6 +124,6 @@ mod tests {
             spop key                     = a
             hset key a b                 = 1
             spop key                     = WRONGTYPE Operation against a key holding the wrong kind of value";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 }

@@ -8,14 +8,14 @@
 
 use std::cmp::Ordering;
 
-use gyre_storage::Kind;
+use gyre_storage::ElementKind;
 
-use crate::words::{self, integer, is};
-use crate::{Answer, Draft, Refusal};
+use crate::args::{self, integer, is};
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// The parsed arguments of `SORT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sorting {
+pub struct SortOptions {
     by: By,
     descending: bool,
     alpha: bool,
@@ -57,70 +57,70 @@ struct Pattern {
 
 /// A value for the caller to read: a string, or a hash field. A key of another type counts as missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lookup {
+pub struct SortLookup {
     pub key: Vec<u8>,
     pub field: Option<Vec<u8>>,
 }
 
 /// The sorted elements within `LIMIT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sorted {
+pub struct SortResult {
     elements: Vec<Vec<u8>>,
     get: Vec<Get>,
 }
 
-impl Sorting {
+impl SortOptions {
     /// Parses the arguments after the key. `may_store` is false for `SORT_RO`.
-    pub fn parse(words: &[&[u8]], may_store: bool) -> Result<Sorting, Refusal> {
-        let (mut sorting, mut rest) = (Sorting::default(), words);
-        while let Some((option, arguments)) = rest.split_first() {
-            rest = arguments;
-            match (option, arguments) {
-                _ if is(option, "asc") => sorting.descending = false,
-                _ if is(option, "desc") => sorting.descending = true,
-                _ if is(option, "alpha") => sorting.alpha = true,
+    pub fn parse(args: &[&[u8]], may_store: bool) -> Result<SortOptions, CollectionError> {
+        let (mut options, mut rest) = (SortOptions::default(), args);
+        while let Some((option, operands)) = rest.split_first() {
+            rest = operands;
+            match (option, operands) {
+                _ if is(option, "asc") => options.descending = false,
+                _ if is(option, "desc") => options.descending = true,
+                _ if is(option, "alpha") => options.alpha = true,
                 (_, [first, count, after @ ..]) if is(option, "limit") => {
-                    sorting.limit = Some((integer(first)?, integer(count)?));
+                    options.limit = Some((integer(first)?, integer(count)?));
                     rest = after;
                 }
                 (_, [key, after @ ..]) if may_store && is(option, "store") => {
-                    sorting.store = Some(key.to_vec());
+                    options.store = Some(key.to_vec());
                     rest = after;
                 }
                 (_, [pattern, after @ ..]) if is(option, "by") => {
                     // Any `BY` pattern without `*` disables sorting.
-                    sorting.by = match Pattern::parse(pattern) {
-                        Some(pattern) if sorting.by != By::Nothing => By::Value(pattern),
+                    options.by = match Pattern::parse(pattern) {
+                        Some(pattern) if options.by != By::Nothing => By::Value(pattern),
                         _ => By::Nothing,
                     };
                     rest = after;
                 }
                 (_, [pattern, after @ ..]) if is(option, "get") => {
-                    sorting.get.push(match Pattern::parse(pattern) {
+                    options.get.push(match Pattern::parse(pattern) {
                         _ if *pattern == b"#" => Get::Element,
                         Some(pattern) => Get::Value(pattern),
                         None => Get::Nothing,
                     });
                     rest = after;
                 }
-                _ => return Err(Refusal::SYNTAX),
+                _ => return Err(CollectionError::SYNTAX),
             }
         }
-        Ok(sorting)
+        Ok(options)
     }
 
     /// The values to sort by, one for each element of the list, set or sorted set. Empty if none are needed.
-    pub fn lookups(&self, source: &Draft) -> Vec<Lookup> {
+    pub fn lookups(&self, source: &KeyWriteSet) -> Vec<SortLookup> {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
-                elements(source, kind, 0, usize::MAX).map(|element| pattern.fill(element)).collect()
+                elements(source, kind, 0, usize::MAX).map(|element| pattern.substitute(element)).collect()
             }
             _ => Vec::new(),
         }
     }
 
     /// The memory that [`SortOptions::lookups`] allocates, in bytes, excluding the values that are looked up.
-    pub fn lookups_bytes(&self, source: &Draft) -> usize {
+    pub fn lookups_bytes(&self, source: &KeyWriteSet) -> usize {
         match (&self.by, kind(source)) {
             (By::Value(pattern), Ok(kind)) => {
                 let element_bytes = elements(source, kind, 0, usize::MAX).map(<[u8]>::len).sum();
@@ -131,7 +131,11 @@ impl Sorting {
     }
 
     /// Sorts `source`. `weights` are the values of [`SortOptions::lookups`], in the same order.
-    pub fn run(&self, source: &Draft, weights: &[Option<Vec<u8>>]) -> Result<Sorted, Refusal> {
+    pub fn run(
+        &self,
+        source: &KeyWriteSet,
+        weights: &[Option<Vec<u8>>],
+    ) -> Result<SortResult, CollectionError> {
         let kind = kind(source)?;
         let length = source.len(kind);
         let (first, count) = self.limit.unwrap_or((0, -1));
@@ -139,7 +143,7 @@ impl Sorting {
         let count = usize::try_from(count).unwrap_or(usize::MAX).min(length - first);
         let all = || elements(source, kind, 0, usize::MAX);
         // Stored results and results for scripts must be deterministic.
-        let is_ordered_set = kind == Kind::Set && (self.store.is_some() || self.is_for_script);
+        let is_ordered_set = kind == ElementKind::Set && (self.store.is_some() || self.is_for_script);
         let sorted: Vec<&[u8]> = match &self.by {
             By::Nothing if is_ordered_set => self.sort(all().map(|element| (element, element)), Ord::cmp),
             By::Nothing => {
@@ -158,20 +162,21 @@ impl Sorting {
         Ok(self.sorted(sorted.into_iter().skip(first).take(count)))
     }
 
-    fn sorted<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> Sorted {
-        Sorted { elements: elements.map(<[u8]>::to_vec).collect(), get: self.get.clone() }
+    fn sorted<'a>(&self, elements: impl Iterator<Item = &'a [u8]>) -> SortResult {
+        SortResult { elements: elements.map(<[u8]>::to_vec).collect(), get: self.get.clone() }
     }
 
     /// Sorts by numeric weight, then by element. A missing weight counts as 0.
     fn sort_by_number<'a>(
         &self,
         pairs: impl Iterator<Item = (Option<&'a [u8]>, &'a [u8])>,
-    ) -> Result<Vec<&'a [u8]>, Refusal> {
-        let weigh = |(weight, element): (Option<&[u8]>, &'a [u8])| {
-            Some(((weight.map_or(Some(0.0), words::weight)?, element), element))
+    ) -> Result<Vec<&'a [u8]>, CollectionError> {
+        let with_weight = |(weight, element): (Option<&[u8]>, &'a [u8])| {
+            Some(((weight.map_or(Some(0.0), args::weight)?, element), element))
         };
-        let pairs: Option<Vec<_>> = pairs.map(weigh).collect();
-        let pairs = pairs.ok_or(Refusal::text("ERR One or more scores can't be converted into double"))?;
+        let pairs: Option<Vec<_>> = pairs.map(with_weight).collect();
+        let pairs =
+            pairs.ok_or(CollectionError::text("ERR One or more scores can't be converted into double"))?;
         Ok(self.sort(pairs.into_iter(), |one, other| {
             one.0.partial_cmp(&other.0).unwrap_or(Ordering::Equal).then_with(|| one.1.cmp(other.1))
         }))
@@ -192,7 +197,7 @@ impl Sorting {
     }
 }
 
-impl Sorted {
+impl SortResult {
     /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes, excluding
     /// the values that are looked up.
     pub fn get_bytes(&self) -> usize {
@@ -203,15 +208,15 @@ impl Sorted {
             Get::Value(pattern) => pattern.lookups_bytes(count, element_bytes),
         });
         bytes.fold(0, |sum: usize, bytes| {
-            sum.saturating_add(bytes).saturating_add(count * size_of::<Answer>())
+            sum.saturating_add(bytes).saturating_add(count * size_of::<CollectionReply>())
         })
     }
 
     /// The values that the caller must read for the `GET` options.
-    pub fn lookups(&self) -> Vec<Lookup> {
+    pub fn lookups(&self) -> Vec<SortLookup> {
         let patterns = |element| {
             self.get.iter().filter_map(move |get| match get {
-                Get::Value(pattern) => Some(pattern.fill(element)),
+                Get::Value(pattern) => Some(pattern.substitute(element)),
                 Get::Element | Get::Nothing => None,
             })
         };
@@ -236,9 +241,11 @@ impl Sorted {
     }
 
     /// [`SortResult::values`] as a reply.
-    pub fn answer(self, looked_up: Vec<Option<Vec<u8>>>) -> Answer {
+    pub fn into_reply(self, looked_up: Vec<Option<Vec<u8>>>) -> CollectionReply {
         let values = self.values(looked_up).into_iter();
-        Answer::Array(values.map(|value| value.map_or(Answer::Nil, Answer::Bytes)).collect())
+        CollectionReply::Array(
+            values.map(|value| value.map_or(CollectionReply::Nil, CollectionReply::Bytes)).collect(),
+        )
     }
 }
 
@@ -256,62 +263,69 @@ impl Pattern {
 
     /// The memory for the lookups of `count` elements with a total length of `element_bytes`.
     fn lookups_bytes(&self, count: usize, element_bytes: usize) -> usize {
-        let own = self.before.len() + self.after.len() + self.field.as_ref().map_or(0, Vec::len);
-        count.saturating_mul(size_of::<Lookup>() + own).saturating_add(element_bytes)
+        let pattern_bytes = self.before.len() + self.after.len() + self.field.as_ref().map_or(0, Vec::len);
+        count.saturating_mul(size_of::<SortLookup>() + pattern_bytes).saturating_add(element_bytes)
     }
 
-    fn fill(&self, element: &[u8]) -> Lookup {
-        Lookup { key: [&self.before, element, &self.after].concat(), field: self.field.clone() }
+    fn substitute(&self, element: &[u8]) -> SortLookup {
+        SortLookup { key: [&self.before, element, &self.after].concat(), field: self.field.clone() }
     }
 }
 
 /// The type of `source`. A missing key counts as a list.
-fn kind(source: &Draft) -> Result<Kind, Refusal> {
-    let kinds = [Kind::List, Kind::Set, Kind::SortedSet];
-    kinds.into_iter().find(|kind| source.require(*kind).is_ok()).ok_or(Refusal::WRONG_TYPE)
+fn kind(source: &KeyWriteSet) -> Result<ElementKind, CollectionError> {
+    let kinds = [ElementKind::List, ElementKind::Set, ElementKind::SortedSet];
+    kinds.into_iter().find(|kind| source.check_kind(*kind).is_ok()).ok_or(CollectionError::WRONG_TYPE)
 }
 
 /// Up to `count` elements from index `first`; those of a sorted set in score order.
-fn elements(source: &Draft, kind: Kind, first: usize, count: usize) -> impl Iterator<Item = &[u8]> {
-    let (by_place, by_score) = match kind {
-        Kind::SortedSet => (None, Some(source.by_score(first))),
+fn elements(
+    source: &KeyWriteSet,
+    kind: ElementKind,
+    first: usize,
+    count: usize,
+) -> impl Iterator<Item = &[u8]> {
+    let (by_id, by_score) = match kind {
+        ElementKind::SortedSet => (None, Some(source.by_score(first))),
         _ => (Some(source.iter(kind, first)), None),
     };
-    let elements = by_place.into_iter().flatten().chain(by_score.into_iter().flatten());
-    elements.take(count).map(move |element| if kind == Kind::List { element.value() } else { element.name() })
+    let elements = by_id.into_iter().flatten().chain(by_score.into_iter().flatten());
+    elements
+        .take(count)
+        .map(move |element| if kind == ElementKind::List { element.value() } else { element.name() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Keys, show, words};
+    use crate::testing::{Keyspace, format_reply, split_args};
 
     /// The reply to `SORT key options`, where key `w_b` has the value `b` and so on, but `w_c` is missing.
-    fn sort(keys: &Keys, line: &str) -> String {
-        let words = words(line);
-        let read = |lookups: Vec<Lookup>| {
-            let value = |lookup: Lookup| {
+    fn sort(keys: &Keyspace, line: &str) -> String {
+        let args = split_args(line);
+        let read = |lookups: Vec<SortLookup>| {
+            let value = |lookup: SortLookup| {
                 let name = [lookup.key, lookup.field.unwrap_or_default()].concat();
                 name.strip_prefix(b"w_").filter(|name| *name != b"c").map(<[u8]>::to_vec)
             };
             lookups.into_iter().map(value).collect::<Vec<_>>()
         };
-        let source = keys.draft(words[0]);
-        let sorted = Sorting::parse(&words[1..], true)
-            .and_then(|sorting| sorting.run(&source, &read(sorting.lookups(&source))));
-        show(sorted.map(|sorted| {
+        let source = keys.write_set(args[0]);
+        let sorted = SortOptions::parse(&args[1..], true)
+            .and_then(|options| options.run(&source, &read(options.lookups(&source))));
+        format_reply(sorted.map(|sorted| {
             let values = read(sorted.lookups());
-            sorted.answer(values)
+            sorted.into_reply(values)
         }))
     }
 
     #[test]
-    fn answers_are_those_of_redis() {
-        let mut keys = Keys::default();
-        keys.ask("rpush numbers 10 9 -1 0x10 9.0 1e1");
-        keys.ask("rpush texts b c a b");
-        keys.ask("hset hash a b");
-        for (line, answer) in [
+    fn replies_match_redis() {
+        let mut keys = Keyspace::default();
+        keys.query("rpush numbers 10 9 -1 0x10 9.0 1e1");
+        keys.query("rpush texts b c a b");
+        keys.query("hset hash a b");
+        for (line, expected) in [
             ("numbers", "[-1 9 9.0 10 1e1 0x10]"),
             ("numbers desc limit 1 2", "[1e1 10]"),
             ("numbers alpha", "[-1 0x10 10 1e1 9 9.0]"),
@@ -326,13 +340,13 @@ mod tests {
             ("hash limit 1", "ERR syntax error"),
             ("hash limit 1 a", "ERR value is not an integer or out of range"),
         ] {
-            assert_eq!(sort(&keys, line), answer, "{line}");
+            assert_eq!(sort(&keys, line), expected, "{line}");
         }
-        assert_eq!(Sorting::parse(&[b"store", b"key"], false), Err(Refusal::SYNTAX));
+        assert_eq!(SortOptions::parse(&[b"store", b"key"], false), Err(CollectionError::SYNTAX));
     }
 
     #[test]
-    fn patterns_name_keys_and_fields() {
+    fn patterns_expand_to_a_key_and_an_optional_field() {
         for (pattern, key, field) in [
             ("w_*", "w_E", None),
             ("w_*_x->f", "w_E_x", Some("f")),
@@ -340,9 +354,9 @@ mod tests {
             ("x->*", "x->E", None),
             ("*->f->*", "E", Some("f->*")),
         ] {
-            let lookup = Pattern::parse(pattern.as_bytes()).unwrap().fill(b"E");
+            let lookup = Pattern::parse(pattern.as_bytes()).unwrap().substitute(b"E");
             let field = field.map(|field| field.as_bytes().to_vec());
-            assert_eq!(lookup, Lookup { key: key.as_bytes().to_vec(), field }, "{pattern}");
+            assert_eq!(lookup, SortLookup { key: key.as_bytes().to_vec(), field }, "{pattern}");
         }
         assert_eq!(Pattern::parse(b"w_->f"), None);
     }

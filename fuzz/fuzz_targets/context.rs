@@ -2,8 +2,8 @@
 //! exactly one token, and the key must stay readable.
 #![no_main]
 
-use gyre_cluster::modify::Modify;
-use gyre_cluster::modify::context::CausalContext;
+use gyre_cluster::rmw::Rmw;
+use gyre_cluster::rmw::context::CausalContext;
 use gyre_fuzz::{KEY, Key, parts};
 use gyre_storage::KeyRef;
 use libfuzzer_sys::fuzz_target;
@@ -11,26 +11,26 @@ use libfuzzer_sys::fuzz_target;
 const CLUSTER: u128 = 1;
 
 fuzz_target!(|input: &[u8]| {
-    let (mut key, name) = (Key::default(), KeyRef::new(0, KEY));
-    let has_token = |context: CausalContext| {
+    let (mut key, key_ref) = (Key::default(), KeyRef::new(0, KEY));
+    let assert_token_round_trips = |context: CausalContext| {
         assert_eq!(
-            CausalContext::of_token(context.token(CLUSTER, name).as_bytes(), CLUSTER, name),
+            CausalContext::of_token(context.token(CLUSTER, key_ref).as_bytes(), CLUSTER, key_ref),
             Ok(context)
         );
     };
-    if let Ok(context) = CausalContext::of_token(input, CLUSTER, name) {
-        assert_eq!(context.token(CLUSTER, name).as_bytes(), input);
+    if let Ok(context) = CausalContext::of_token(input, CLUSTER, key_ref) {
+        assert_eq!(context.token(CLUSTER, key_ref).as_bytes(), input);
     }
     for (command, context) in parts(input).filter_map(<[u8]>::split_first) {
         let Ok(forged) = CausalContext::decode(context) else { continue };
-        has_token(forged);
-        key.modify(&match command % 4 {
-            0 => Modify::SetSibling { context, value: b"1", expiry: None },
-            1 => Modify::DeleteSiblings { context },
-            2 => Modify::Add { delta: 1 },
-            _ => Modify::Delete,
+        assert_token_round_trips(forged);
+        key.apply_rmw(&match command % 4 {
+            0 => Rmw::SetSibling { context, value: b"1", expiry: None },
+            1 => Rmw::DeleteSiblings { context },
+            2 => Rmw::Add { delta: 1 },
+            _ => Rmw::Delete,
         });
     }
     key.read();
-    has_token(CausalContext::of(&key.0));
+    assert_token_round_trips(CausalContext::of(&key.0));
 });

@@ -5,10 +5,10 @@
 use std::hint::black_box;
 use std::sync::LazyLock;
 
-use gyre_cluster::modify::ModifyReply;
-use gyre_collections::{Answer, glob};
+use gyre_cluster::rmw::RmwReply;
+use gyre_collections::{CollectionReply, glob};
 use gyre_fuzz::client::commands::options::{parse_cursor, parse_scan};
-use gyre_fuzz::{Key, words};
+use gyre_fuzz::{Key, split_args};
 use libfuzzer_sys::fuzz_target;
 
 /// Pairs of a scan command and a key with more elements than fit in one reply.
@@ -16,23 +16,23 @@ static KEYS: LazyLock<[(&str, Key); 3]> = LazyLock::new(|| {
     let numbers: Vec<String> = (0..300).map(|number| number.to_string()).collect();
     [("hset", "hscan"), ("sadd", "sscan"), ("zadd", "zscan")].map(|(add, scan)| {
         let mut key = Key::default();
-        key.run(add.as_bytes(), &words(numbers.join(" ").as_bytes()));
+        key.run(add.as_bytes(), &split_args(numbers.join(" ").as_bytes()));
         (scan, key)
     })
 });
 
 fuzz_target!(|input: &[u8]| {
-    let words = words(input);
-    let cursor = parse_cursor(words[0]);
-    if let Some(pattern) = parse_scan(words[1..].iter().copied()).ok().and_then(|options| options.pattern) {
+    let args = split_args(input);
+    let cursor = parse_cursor(args[0]);
+    if let Some(pattern) = parse_scan(args[1..].iter().copied()).ok().and_then(|options| options.pattern) {
         black_box((glob::is_literal(pattern), glob::matches(pattern, input)));
     }
     let (scan, key) = &KEYS[input.len() % KEYS.len()];
-    if let Some(ModifyReply::Answers(answers)) = key.clone().run(scan.as_bytes(), &words)
-        && let [Ok(Answer::Array(page))] = &answers[..]
+    if let Some(RmwReply::Replies(replies)) = key.clone().run(scan.as_bytes(), &args)
+        && let [Ok(CollectionReply::Array(page))] = &replies[..]
     {
-        let Answer::Bytes(next) = &page[0] else { panic!("a page begins with its cursor") };
-        let next = parse_cursor(next).expect("a cursor that was given is taken");
+        let CollectionReply::Bytes(next) = &page[0] else { panic!("a page must start with its cursor") };
+        let next = parse_cursor(next).expect("a returned cursor must parse");
         assert!(cursor.is_ok_and(|cursor| next == 0 || next > cursor));
     }
 });

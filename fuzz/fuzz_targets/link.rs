@@ -3,33 +3,36 @@
 #![no_main]
 
 use gyre_cluster::frame::{FrameError, FrameLimits, Reassembler};
-use gyre_cluster::handshake::{HANDSHAKE_BYTES_MAX, Handshake, HandshakeError, Identity, Secret};
+use gyre_cluster::handshake::{ClusterSecret, HANDSHAKE_BYTES_MAX, Handshake, HandshakeError, NodeIdentity};
 use gyre_cluster::node::NodeId;
 use libfuzzer_sys::fuzz_target;
 
-fn greet<'p>(mut handshake: Handshake, pieces: impl Iterator<Item = &'p [u8]>) {
+fn assert_never_authenticates<'p>(mut handshake: Handshake, chunks: impl Iterator<Item = &'p [u8]>) {
     let mut buffer = Vec::new();
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for chunk in chunks {
+        buffer.extend_from_slice(chunk);
         match handshake.receive(&buffer, &|_| 0, &mut Vec::new()) {
             Ok(progress) => {
-                assert_eq!(progress.peer, None, "a stranger is no peer");
+                assert_eq!(progress.peer, None, "the handshake must not authenticate");
                 buffer.drain(..progress.consumed);
-                assert!(buffer.len() < HANDSHAKE_BYTES_MAX, "little is kept for a stranger");
+                assert!(buffer.len() < HANDSHAKE_BYTES_MAX, "unauthenticated input must be bounded");
             }
             Err(error) => {
-                return assert!(!matches!(error, HandshakeError::Taken { .. }), "a stranger ends no node");
+                return assert!(
+                    !matches!(error, HandshakeError::IdInUse { .. }),
+                    "unauthenticated input must not stop a node"
+                );
             }
         }
     }
 }
 
-/// The messages in `pieces`, and the error that ended them, if any.
-fn frames<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
+/// The messages in `chunks`, and the error that ended them, if any.
+fn frames<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Option<FrameError>) {
     let mut reassembler = Reassembler::new(FrameLimits::default());
     let (mut buffer, mut messages) = (Vec::new(), Vec::new());
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for chunk in chunks {
+        buffer.extend_from_slice(chunk);
         loop {
             let (consumed, message) = match reassembler.next(&buffer) {
                 Ok(step) => (step.consumed, step.message.map(|message| message.payload.into_owned())),
@@ -45,20 +48,20 @@ fn frames<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Opti
 
 fuzz_target!(|input: &[u8]| {
     let Some((size, bytes)) = input.split_first() else { return };
-    let pieces = || bytes.chunks(usize::from(*size).max(1));
-    let own = Identity {
+    let chunks = || bytes.chunks(usize::from(*size).max(1));
+    let identity = NodeIdentity {
         cluster_name: "gyre".into(),
         cluster_id: 1,
         node: NodeId(1),
         incarnation: 1,
         instance: 1,
-        age_ms: 1,
+        uptime_ms: 1,
         versions: (1, 1),
     };
     // Derive the secret from the input, because the fuzzer observes comparisons and would learn a constant
     // proof.
-    let secret = Secret([b"secret", input].concat());
-    greet(Handshake::accept(&own, 2, &secret, [1; 32]), pieces());
-    greet(Handshake::dial(&own, 1, &secret, [1; 32], &mut Vec::new()), pieces());
-    assert_eq!(frames(pieces()), frames([bytes]));
+    let secret = ClusterSecret([b"secret", input].concat());
+    assert_never_authenticates(Handshake::accept(&identity, 2, &secret, [1; 32]), chunks());
+    assert_never_authenticates(Handshake::dial(&identity, 1, &secret, [1; 32], &mut Vec::new()), chunks());
+    assert_eq!(frames(chunks()), frames([bytes]));
 });

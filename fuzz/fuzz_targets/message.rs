@@ -2,27 +2,27 @@
 //! must merged topologies.
 #![no_main]
 
-use gyre_cluster::channels::{Answer, Step};
-use gyre_cluster::decide::DecideMessage;
-use gyre_cluster::forming::FormingMessage;
+use gyre_cluster::bootstrap::BootstrapMessage;
 use gyre_cluster::gossip::GossipMessage;
 use gyre_cluster::message::Message;
-use gyre_cluster::purge::PurgeMessage;
+use gyre_cluster::paxos::PaxosMessage;
+use gyre_cluster::pubsub::{PubSubMessage, PubSubResponse};
 use gyre_cluster::repair::RepairMessage;
+use gyre_cluster::tombstone_gc::GcMessage;
 use gyre_cluster::topology::Topology;
 use gyre_cluster::transaction;
 use libfuzzer_sys::fuzz_target;
 
 /// Asserts that, if `bytes` decode, the re-encoded result also decodes.
-macro_rules! passes_on {
+macro_rules! assert_reencodes {
     ($bytes:expr, $decode:expr, $encode:expr) => {
-        if let Ok(read) = $decode($bytes) {
-            assert!($decode(&$encode(&read)).is_ok(), "{read:?}");
+        if let Ok(decoded) = $decode($bytes) {
+            assert!($decode(&$encode(&decoded)).is_ok(), "{decoded:?}");
         }
     };
 }
 
-fn appended<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
+fn to_vec_with<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     move |message| {
         let mut out = Vec::new();
         encode(message, &mut out);
@@ -30,35 +30,43 @@ fn appended<T>(encode: fn(&T, &mut Vec<u8>)) -> impl Fn(&T) -> Vec<u8> {
     }
 }
 
-fn merge(ours: &mut Option<Topology>, bytes: &[u8]) {
-    let Ok(theirs) = Topology::decode(bytes) else { return };
-    let ours = ours.get_or_insert_with(|| theirs.clone());
-    if ours.merge(&theirs).is_ok() {
-        assert!(Topology::decode(&ours.encode()).is_ok(), "a node can read the document that it has saved");
+fn merge(local: &mut Option<Topology>, bytes: &[u8]) {
+    let Ok(remote) = Topology::decode(bytes) else { return };
+    let local = local.get_or_insert_with(|| remote.clone());
+    if local.merge(&remote).is_ok() {
+        assert!(Topology::decode(&local.encode()).is_ok(), "a merged topology must decode");
     }
 }
 
 fuzz_target!(|input: &[u8]| {
     let mut topology = None;
     for bytes in gyre_fuzz::parts(input).take(2) {
-        passes_on!(bytes, Message::decode, appended(Message::encode));
+        assert_reencodes!(bytes, Message::decode, to_vec_with(Message::encode));
         match Message::decode(bytes) {
-            Ok(Message::Forming { bytes }) => {
-                passes_on!(bytes, FormingMessage::decode, appended(FormingMessage::encode))
+            Ok(Message::Bootstrap { bytes }) => {
+                assert_reencodes!(bytes, BootstrapMessage::decode, to_vec_with(BootstrapMessage::encode))
             }
             Ok(Message::Gossip { bytes }) => {
-                passes_on!(bytes, GossipMessage::decode, appended(GossipMessage::encode))
+                assert_reencodes!(bytes, GossipMessage::decode, to_vec_with(GossipMessage::encode))
             }
-            Ok(Message::Decide { bytes }) => {
-                passes_on!(bytes, DecideMessage::decode, appended(DecideMessage::encode))
+            Ok(Message::RingPaxos { bytes }) => {
+                assert_reencodes!(bytes, PaxosMessage::decode, to_vec_with(PaxosMessage::encode))
             }
-            Ok(Message::Exchange { bytes }) => {
-                passes_on!(bytes, RepairMessage::decode, appended(RepairMessage::encode))
+            Ok(Message::AntiEntropy { bytes }) => {
+                assert_reencodes!(bytes, RepairMessage::decode, to_vec_with(RepairMessage::encode))
             }
-            Ok(Message::Purge { bytes }) => passes_on!(bytes, PurgeMessage::decode, PurgeMessage::encode),
-            Ok(Message::Channels { bytes, .. }) => passes_on!(bytes, Step::decode, Step::encode),
-            Ok(Message::Told { bytes, .. }) => passes_on!(bytes, Answer::decode, Answer::encode),
-            Ok(Message::Prepare { bytes, .. }) => passes_on!(bytes, transaction::Intent::decode, transaction::Intent::encode),
+            Ok(Message::TombstoneGc { bytes }) => {
+                assert_reencodes!(bytes, GcMessage::decode, GcMessage::encode)
+            }
+            Ok(Message::PubSub { bytes, .. }) => {
+                assert_reencodes!(bytes, PubSubMessage::decode, PubSubMessage::encode)
+            }
+            Ok(Message::RpcReply { bytes, .. }) => {
+                assert_reencodes!(bytes, PubSubResponse::decode, PubSubResponse::encode)
+            }
+            Ok(Message::Prepare { bytes, .. }) => {
+                assert_reencodes!(bytes, transaction::Intent::decode, transaction::Intent::encode)
+            }
             Ok(Message::Topology { bytes }) => merge(&mut topology, bytes),
             _ => {}
         }

@@ -10,19 +10,19 @@ use gyre_storage::{KeyRef, Record};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let (mut key, name) = (Key::default(), KeyRef::new(0, KEY));
+    let (mut key, key_ref) = (Key::default(), KeyRef::new(0, KEY));
     for bytes in parts(input) {
         match Message::decode(bytes) {
-            Ok(Message::Apply { row, .. } | Message::Change { row, .. }) => {
+            Ok(Message::Apply { row, .. } | Message::Cas { row, .. }) => {
                 black_box(key.0.covers(&row));
                 key.0.add(&row);
             }
             Ok(Message::Found { record, .. } | Message::Repair { record, .. }) => {
-                black_box(record.rows_missing_in(&key.0, name).count());
-                record.each_row(name, |row| drop(black_box(Record::of_row(row))));
+                black_box(record.rows_missing_in(&key.0, key_ref).count());
+                record.each_row(key_ref, |row| drop(black_box(Record::from_row(row))));
                 key.0 = key.0.merge(&record);
             }
-            Ok(Message::Modify { modify, .. }) => drop(key.modify(&modify)),
+            Ok(Message::Rmw { rmw, .. }) => drop(key.apply_rmw(&rmw)),
             _ => break,
         }
     }

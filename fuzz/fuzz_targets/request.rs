@@ -7,11 +7,11 @@ use libfuzzer_sys::fuzz_target;
 const LIMITS: Limits =
     Limits { bulk_bytes_max: 4096, arguments_max: 64, inline_bytes_max: 256, ..Limits::DEFAULT };
 
-/// The requests in `pieces`, and the error that ended them, if any.
-fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
+/// The requests in `chunks`, and the error that ended them, if any.
+fn parse_all<'p>(chunks: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
     let (mut parser, mut buffer, mut requests) = (Parser::new(), Vec::new(), Vec::new());
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for chunk in chunks {
+        buffer.extend_from_slice(chunk);
         loop {
             match parser.parse(&buffer, &LIMITS) {
                 Ok(Parsed::Request { consumed }) => {
@@ -29,5 +29,5 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<Vec<u8>>>
 
 fuzz_target!(|input: (u8, &[u8])| {
     let (size, bytes) = input;
-    assert_eq!(session(bytes.chunks(usize::from(size).max(1))), session([bytes]));
+    assert_eq!(parse_all(bytes.chunks(usize::from(size).max(1))), parse_all([bytes]));
 });

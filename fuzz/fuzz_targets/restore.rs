@@ -5,32 +5,33 @@
 use std::hint::black_box;
 
 use crc::{CRC_64_REDIS, Crc};
-use gyre_collections::{replacement, restored};
-use gyre_fuzz::{Key, NOW, parts, words};
-use gyre_rdb::{Commands, File};
+use gyre_collections::{from_rdb, replace_args};
+use gyre_fuzz::{Key, NOW, parts, split_args};
+use gyre_rdb::{AofReader, RdbReader};
 use libfuzzer_sys::fuzz_target;
 
 static CHECKSUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 const VALUE_BYTES_MAX: u64 = 1 << 16;
 
 fuzz_target!(|input: &[u8]| {
-    if let Ok(file) = File::open(input, VALUE_BYTES_MAX) {
+    if let Ok(file) = RdbReader::open(input, VALUE_BYTES_MAX) {
         black_box(file.count());
     }
-    black_box(Commands::new(input, VALUE_BYTES_MAX).take_while(Result::is_ok).count());
+    black_box(AofReader::new(input, VALUE_BYTES_MAX).take_while(Result::is_ok).count());
     let (mut key, mut parts) = (Key::default(), parts(input));
-    let summed = parts.next().unwrap_or_default();
-    let payload = [summed, &CHECKSUM.checksum(summed).to_le_bytes()].concat();
-    if let Ok(Ok(stored)) = gyre_rdb::restore(&payload, VALUE_BYTES_MAX).map(|value| restored(value, NOW)) {
-        let arguments = replacement(false, None, stored);
-        key.run(b"gyre.replace", &arguments.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    let content = parts.next().unwrap_or_default();
+    let payload = [content, &CHECKSUM.checksum(content).to_le_bytes()].concat();
+    if let Ok(Ok(collection)) = gyre_rdb::restore(&payload, VALUE_BYTES_MAX).map(|value| from_rdb(value, NOW))
+    {
+        let args = replace_args(false, None, collection);
+        key.run(b"gyre.replace", &args.iter().map(Vec::as_slice).collect::<Vec<_>>());
     }
-    for words in parts.map(words) {
-        let name = String::from_utf8_lossy(words[0]).to_ascii_lowercase();
+    for args in parts.map(split_args) {
+        let name = String::from_utf8_lossy(args[0]).to_ascii_lowercase();
         // Clients cannot call the internal `gyre.*` commands. The random-element commands may reply with 256
         // MiB, which would take all the fuzzer's time.
         if !name.starts_with("gyre.") && !name.contains("rand") {
-            key.run(words[0], &words[1..]);
+            key.run(args[0], &args[1..]);
         }
     }
     key.read();

@@ -2,12 +2,14 @@
 
 use std::hint::black_box;
 
-use gyre_cluster::modify::context::CausalContext;
-use gyre_cluster::modify::{
-    Modify, ModifyReply, apply, apply_in_context, draft, put_command, seen_in_context,
+use gyre_cluster::rmw::context::CausalContext;
+use gyre_cluster::rmw::{
+    Rmw, RmwReply, apply, apply_in_context, newest_version_in_context, put_command, write_set,
 };
 use gyre_storage::siblings::Dot;
-use gyre_storage::{CHUNK_BYTES, Hlc, KeyRef, Kind, Place, Record, UnixMillis, Version, View};
+use gyre_storage::{
+    CHUNK_BYTES, ElementId, ElementKind, Hlc, KeyRef, Record, UnixMillis, ValueView, Version,
+};
 
 pub const KEY: &[u8] = b"key";
 pub const NOW: UnixMillis = UnixMillis(1_700_000_000_000);
@@ -20,58 +22,64 @@ const STRING_BYTES_MAX: usize = 1 << 16;
 pub struct Key(pub Record);
 
 impl Key {
-    /// Applies `modify` as the key's primary. Returns `None` if it is rejected.
-    pub fn modify(&mut self, modify: &Modify<'_>) -> Option<ModifyReply> {
+    /// Applies `rmw` as the key's primary. Returns `None` if it is rejected.
+    pub fn apply_rmw(&mut self, rmw: &Rmw<'_>) -> Option<RmwReply> {
         // A counter or sibling value is rewritten in full, however long these commands make it.
-        let may_grow =
-            matches!(modify, Modify::SetRange { .. } | Modify::SetBit { .. } | Modify::BitField { .. });
-        let is_whole = || self.0.text(NOW).is_none() && (self.0.is_live(NOW) || self.0.has_siblings());
-        if self.is_long() || may_grow && is_whole() {
+        let may_grow = matches!(rmw, Rmw::SetRange { .. } | Rmw::SetBit { .. } | Rmw::BitField { .. });
+        let is_rewritten_in_full =
+            || self.0.text(NOW).is_none() && (self.0.is_live(NOW) || self.0.has_siblings());
+        if self.is_too_long() || may_grow && is_rewritten_in_full() {
             return None;
         }
-        let event = seen_in_context(modify, &self.0).ok()?.hlc.0.checked_add(1)?;
-        let change = if modify.has_context() {
-            apply_in_context(modify, &self.0, NOW, Dot { event, actor: ACTOR }).ok()?
+        let event = newest_version_in_context(rmw, &self.0).ok()?.hlc.0.checked_add(1)?;
+        let effect = if rmw.has_context() {
+            apply_in_context(rmw, &self.0, NOW, Dot { event, actor: ACTOR }).ok()?
         } else {
-            apply(modify, &self.0, NOW, ACTOR).ok()?
+            apply(rmw, &self.0, NOW, ACTOR).ok()?
         };
-        if let Some(row) = change.row {
+        if let Some(row) = effect.row {
             self.0.add(&row.row(KeyRef::new(0, KEY), Version { hlc: Hlc(event), node: 1 }));
         }
-        Some(change.reply)
+        Some(effect.reply)
     }
 
     /// Runs a collection command.
-    pub fn run(&mut self, name: &[u8], arguments: &[&[u8]]) -> Option<ModifyReply> {
+    pub fn run(&mut self, name: &[u8], args: &[&[u8]]) -> Option<RmwReply> {
         let mut commands = Vec::new();
-        put_command(&mut commands, name, arguments.iter().copied());
-        self.modify(&Modify::Run { commands: &commands })
+        put_command(&mut commands, name, args.iter().copied());
+        self.apply_rmw(&Rmw::Collection { commands: &commands })
     }
 
     /// Exercises the read paths of clients, replicas and tombstone GC.
     pub fn read(&self) {
         let record = &self.0;
         let newest = record.newest_version();
-        Record::decode(record.encoded()).expect("other nodes take what this one sends");
+        Record::decode(record.encoded()).expect("an encoded record must decode");
         black_box((
             record.digest(),
             record.state_digest(record.base()),
             record.expiry(NOW),
-            record.form(NOW),
+            record.encoding(NOW),
         ));
-        black_box((record.is_dead_at(newest.hlc), record.without_dead(newest.hlc), record.is_ghost()));
-        if !self.is_long() {
+        black_box((
+            record.is_dead_at(newest.hlc),
+            record.apply_gc_watermark(newest.hlc),
+            record.is_purge_marker(),
+        ));
+        if !self.is_too_long() {
             black_box((
-                record.view(NOW).and_then(View::text),
+                record.view(NOW).and_then(ValueView::text),
                 record.siblings(NOW),
                 CausalContext::of(record),
             ));
-            black_box(gyre_collections::dumped(&draft(record, NOW, ACTOR)).as_ref().map(gyre_rdb::dump));
+            black_box(gyre_collections::to_rdb(&write_set(record, NOW, ACTOR)).as_ref().map(gyre_rdb::dump));
         }
     }
 
-    fn is_long(&self) -> bool {
-        let far = Place::chunk(STRING_BYTES_MAX / CHUNK_BYTES)..Place::REWRITTEN;
-        self.0.elements().is_some_and(|all| all.iter(Kind::Chunk, 0).any(|chunk| far.contains(&chunk.place)))
+    fn is_too_long(&self) -> bool {
+        let ids_over_limit = ElementId::chunk(STRING_BYTES_MAX / CHUNK_BYTES)..ElementId::REWRITTEN;
+        self.0.elements().is_some_and(|elements| {
+            elements.iter(ElementKind::Chunk, 0).any(|chunk| ids_over_limit.contains(&chunk.id))
+        })
     }
 }

@@ -13,23 +13,23 @@ pub mod client {
     }
 
     pub mod commands {
+        pub mod args;
         mod error;
         pub mod options;
-        pub mod words;
 
         pub use error::CommandError;
     }
 
     pub mod http {
         pub mod problem;
-        pub mod question;
+        pub mod request;
 
-        type Answer = hyper::Response<http_body_util::Full<bytes::Bytes>>;
+        type HttpResponse = hyper::Response<http_body_util::Full<bytes::Bytes>>;
     }
 }
 
 /// Separates the parts of an input. Unlike a length prefix, it stays valid when the fuzzer inserts bytes.
-const BETWEEN: &[u8] = b"\n--\n";
+const SEPARATOR: &[u8] = b"\n--\n";
 const PARTS_MAX: usize = 16;
 
 /// Splits an input into its parts, of which there is at least one.
@@ -37,14 +37,14 @@ pub fn parts(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     let next = move || {
         let bytes = rest?;
-        let end = bytes.windows(BETWEEN.len()).position(|window| window == BETWEEN);
-        rest = end.map(|end| &bytes[end + BETWEEN.len()..]);
+        let end = bytes.windows(SEPARATOR.len()).position(|window| window == SEPARATOR);
+        rest = end.map(|end| &bytes[end + SEPARATOR.len()..]);
         Some(&bytes[..end.unwrap_or(bytes.len())])
     };
     std::iter::from_fn(next).take(PARTS_MAX)
 }
 
 /// Splits a command line into its arguments.
-pub fn words(line: &[u8]) -> Vec<&[u8]> {
+pub fn split_args(line: &[u8]) -> Vec<&[u8]> {
     line.split(|byte| *byte == b' ').collect()
 }

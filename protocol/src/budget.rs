@@ -56,10 +56,10 @@ impl Reservation {
     /// The budget has too little left. The reservation is unchanged.
     pub fn grow(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
         let total = self.bytes.checked_add(bytes).ok_or(BudgetExhausted)?;
-        let drawn = counted(total) - counted(self.bytes);
-        if drawn > 0 {
+        let charged = counted_bytes(total) - counted_bytes(self.bytes);
+        if charged > 0 {
             let MemoryBudget { bytes_max, used_bytes } = &*self.budget;
-            let add = |used: usize| used.checked_add(drawn).filter(|used| used <= bytes_max);
+            let add = |used: usize| used.checked_add(charged).filter(|used| used <= bytes_max);
             used_bytes
                 .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
                 .map_err(|_| BudgetExhausted)?;
@@ -74,7 +74,7 @@ impl Reservation {
     /// The reservation is smaller than `bytes`.
     pub fn shrink(&mut self, bytes: usize) {
         assert!(bytes <= self.bytes, "cannot release {bytes} bytes of a reservation of {}", self.bytes);
-        let returned = counted(self.bytes) - counted(self.bytes - bytes);
+        let returned = counted_bytes(self.bytes) - counted_bytes(self.bytes - bytes);
         if returned > 0 {
             self.budget.used_bytes.fetch_sub(returned, Ordering::Relaxed);
         }
@@ -88,7 +88,7 @@ impl Drop for Reservation {
     }
 }
 
-fn counted(bytes: usize) -> usize {
+fn counted_bytes(bytes: usize) -> usize {
     bytes.saturating_sub(UNCOUNTED_BYTES)
 }
 
@@ -97,8 +97,8 @@ fn counted(bytes: usize) -> usize {
 pub struct BudgetExhausted;
 
 impl fmt::Display for BudgetExhausted {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str("the memory budget for requests in progress is exhausted")
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("the memory budget for requests in progress is exhausted")
     }
 }
 

@@ -55,7 +55,7 @@ mod tests {
     use super::format;
 
     #[test]
-    fn numbers_are_laid_out_as_redis_does() {
+    fn numbers_are_formatted_as_in_redis() {
         for (value, text) in [
             (0.0, "0"),
             (-0.0, "-0"),
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_reads_back_as_the_same_number() {
+    fn formatted_numbers_round_trip() {
         let mut bits = 0x9e37_79b9_7f4a_7c15_u64;
         for _ in 0..10_000 {
             bits = bits.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);

@@ -6,7 +6,7 @@
 use crate::request::Args;
 
 /// Whether `name` is a command name that Redis treats as a sign of HTTP.
-pub fn is_http_word(name: &[u8]) -> bool {
+pub fn is_http_keyword(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:")
 }
 
@@ -15,7 +15,7 @@ pub fn is_http_word(name: &[u8]) -> bool {
 ///
 /// Redis executes such a request line if its method is a command name, which a web page can arrange.
 pub(crate) fn is_http_line(args: Args<'_>) -> bool {
-    is_http_word(args.arg(0)) || (args.len() == 3 && args.arg(2).starts_with(b"HTTP/"))
+    is_http_keyword(args.arg(0)) || (args.len() == 3 && args.arg(2).starts_with(b"HTTP/"))
 }
 
 #[cfg(test)]

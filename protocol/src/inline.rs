@@ -17,19 +17,19 @@ pub(crate) fn split(line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>) -> 
             return Some(());
         }
         let start = u32::try_from(bytes.len()).ok()?;
-        rest = word(rest, bytes)?;
+        rest = take_argument(rest, bytes)?;
         let end = u32::try_from(bytes.len()).ok()?;
         spans.push(Span { start, end });
     }
 }
 
 /// Appends the first argument of `rest` to `bytes`, and returns the remaining input.
-fn word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
+fn take_argument<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     while let Some((first, after)) = rest.split_first() {
         match first {
             b' ' | b'\n' | b'\r' | b'\t' => return Some(rest),
-            b'"' => return closed(double_quoted(after, bytes)?),
-            b'\'' => return closed(single_quoted(after, bytes)?),
+            b'"' => return check_after_quote(double_quoted(after, bytes)?),
+            b'\'' => return check_after_quote(single_quoted(after, bytes)?),
             byte => bytes.push(*byte),
         }
         rest = after;
@@ -78,7 +78,7 @@ fn single_quoted<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]
 }
 
 /// Checks that a closing quote is followed by a space or the end of the line.
-fn closed(rest: &[u8]) -> Option<&[u8]> {
+fn check_after_quote(rest: &[u8]) -> Option<&[u8]> {
     rest.first().is_none_or(|byte| is_space(*byte)).then_some(rest)
 }
 
@@ -116,43 +116,43 @@ fn hex(digit: u8) -> u8 {
 mod tests {
     use super::split;
 
-    fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    fn split_args(line: &[u8]) -> Option<Vec<Vec<u8>>> {
         let (mut bytes, mut spans) = (Vec::new(), Vec::new());
         split(line, &mut bytes, &mut spans)?;
         Some(spans.iter().map(|span| bytes[span.start as usize..span.end as usize].to_vec()).collect())
     }
 
     #[test]
-    fn words_are_split_at_any_run_of_spaces() {
-        assert_eq!(words(b"  SET \t k  v ").unwrap(), [&b"SET"[..], b"k", b"v"]);
-        assert_eq!(words(b" \t ").unwrap(), Vec::<Vec<u8>>::new());
+    fn arguments_are_split_at_runs_of_whitespace() {
+        assert_eq!(split_args(b"  SET \t k  v ").unwrap(), [&b"SET"[..], b"k", b"v"]);
+        assert_eq!(split_args(b" \t ").unwrap(), Vec::<Vec<u8>>::new());
     }
 
     #[test]
-    fn double_quotes_unescape_and_single_quotes_only_the_quote() {
+    fn double_quotes_support_all_escapes_and_single_quotes_only_an_escaped_quote() {
         assert_eq!(
-            words(br#""a\n\r\t\b\a\x00\xfF\q\"" 'b\n\''"#).unwrap(),
+            split_args(br#""a\n\r\t\b\a\x00\xfF\q\"" 'b\n\''"#).unwrap(),
             [&b"a\n\r\t\x08\x07\x00\xffq\""[..], br"b\n'"]
         );
-        assert_eq!(words(br#""\xZ1""#).unwrap(), [b"xZ1"]);
+        assert_eq!(split_args(br#""\xZ1""#).unwrap(), [b"xZ1"]);
     }
 
     #[test]
     fn empty_quotes_are_an_empty_argument() {
-        assert_eq!(words(br#"SET k """#).unwrap(), [&b"SET"[..], b"k", b""]);
-        assert_eq!(words(b"''").unwrap(), [b""]);
+        assert_eq!(split_args(br#"SET k """#).unwrap(), [&b"SET"[..], b"k", b""]);
+        assert_eq!(split_args(b"''").unwrap(), [b""]);
     }
 
     #[test]
-    fn a_quote_opens_in_mid_word_and_must_close_at_its_end() {
-        assert_eq!(words(br#"a"b c""#).unwrap(), [b"ab c"]);
+    fn a_quote_may_open_inside_an_argument_but_must_close_at_its_end() {
+        assert_eq!(split_args(br#"a"b c""#).unwrap(), [b"ab c"]);
         for line in [&br#""open"#[..], b"'open", br#""a"b"#, b"'a'b", br#""a\"#, br#"a "b"#] {
-            assert_eq!(words(line), None, "{}", line.escape_ascii());
+            assert_eq!(split_args(line), None, "{}", line.escape_ascii());
         }
     }
 
     #[test]
     fn a_nul_byte_ends_the_line() {
-        assert_eq!(words(b"PING\0 x").unwrap(), [b"PING"]);
+        assert_eq!(split_args(b"PING\0 x").unwrap(), [b"PING"]);
     }
 }

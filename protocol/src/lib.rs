@@ -15,7 +15,7 @@ mod writer;
 
 pub use budget::{BudgetExhausted, MemoryBudget, Reservation, UNCOUNTED_BYTES};
 pub use error::ProtocolError;
-pub use http::is_http_word;
+pub use http::is_http_keyword;
 pub use parser::{Limits, Parsed, Parser, integer};
 pub use reply::Reply;
 pub use request::{Args, ArgsIter, OwnedArgs};

@@ -17,10 +17,10 @@ use crate::inline;
 use crate::request::{Args, Span};
 
 /// Span capacity retained between requests. Any excess from a larger request is freed.
-const SPANS_KEPT: usize = 1024;
+const SPANS_RETAINED: usize = 1024;
 
 /// Capacity for unquoted inline arguments that is retained between requests, in bytes.
-const INLINE_BYTES_KEPT: usize = 4096;
+const INLINE_BYTES_RETAINED: usize = 4096;
 
 /// Size limits for one request. A request is rejected as soon as it announces a size above a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub enum Parsed {
     /// The request is incomplete. Call again with the same bytes and more appended.
     Incomplete {
         /// A lower bound on the missing bytes: the rest of the current argument, or 1.
-        wanted: usize,
+        missing_bytes: usize,
     },
 }
 
@@ -98,7 +98,7 @@ enum Stage {
 pub struct Parser {
     stage: Stage,
     /// Offset of the next line or argument.
-    at: usize,
+    offset: usize,
     /// Arguments still to come.
     remaining: usize,
     spans: Vec<Span>,
@@ -118,7 +118,7 @@ impl Parser {
     pub const fn new() -> Self {
         Self {
             stage: Stage::Start,
-            at: 0,
+            offset: 0,
             remaining: 0,
             spans: Vec::new(),
             inline: Vec::new(),
@@ -140,7 +140,7 @@ impl Parser {
             Stage::Start => match buffer.first() {
                 Some(b'*') => self.count(buffer, 0, limits),
                 Some(_) => self.inline(buffer, 0, limits),
-                None => Ok(Parsed::Incomplete { wanted: 1 }),
+                None => Ok(Parsed::Incomplete { missing_bytes: 1 }),
             },
             Stage::Count { searched } => self.count(buffer, searched, limits),
             Stage::Inline { searched } => self.inline(buffer, searched, limits),
@@ -168,7 +168,7 @@ impl Parser {
             Line::TooLong => return Err(ProtocolError::MultibulkCountTooLong),
             Line::Incomplete { searched } => {
                 self.stage = Stage::Count { searched };
-                return Ok(Parsed::Incomplete { wanted: 1 });
+                return Ok(Parsed::Incomplete { missing_bytes: 1 });
             }
         };
         self.reset();
@@ -184,15 +184,15 @@ impl Parser {
             });
         }
         self.remaining = count;
-        self.at = next;
+        self.offset = next;
         self.stage = Stage::Length { searched: next };
         self.arguments(buffer, limits)
     }
 
     /// Reads the arguments that are still to come.
     fn arguments(&mut self, buffer: &[u8], limits: &Limits) -> Result<Parsed, ProtocolError> {
-        if matches!(self.stage, Stage::Length { .. }) && self.whole_arguments(buffer, limits) {
-            let consumed = self.at;
+        if matches!(self.stage, Stage::Length { .. }) && self.short_arguments(buffer, limits) {
+            let consumed = self.offset;
             self.stage = Stage::Start;
             return Ok(Parsed::Request { consumed });
         }
@@ -201,19 +201,19 @@ impl Parser {
                 Stage::Bulk { length } => length,
                 Stage::Length { searched } => match self.length(buffer, searched, limits)? {
                     Some(length) => length,
-                    None => return Ok(Parsed::Incomplete { wanted: 1 }),
+                    None => return Ok(Parsed::Incomplete { missing_bytes: 1 }),
                 },
                 Stage::Start | Stage::Count { .. } | Stage::Inline { .. } => {
-                    return Ok(Parsed::Incomplete { wanted: 1 });
+                    return Ok(Parsed::Incomplete { missing_bytes: 1 });
                 }
             };
-            let end = self.at.saturating_add(length);
+            let end = self.offset.saturating_add(length);
             let next = end.saturating_add(2);
             if buffer.len() < next {
                 self.stage = Stage::Bulk { length };
-                return Ok(Parsed::Incomplete { wanted: next - buffer.len() });
+                return Ok(Parsed::Incomplete { missing_bytes: next - buffer.len() });
             }
-            let (Ok(start), Ok(end)) = (u32::try_from(self.at), u32::try_from(end)) else {
+            let (Ok(start), Ok(end)) = (u32::try_from(self.offset), u32::try_from(end)) else {
                 return Err(ProtocolError::RequestTooBig);
             };
             self.spans.push(Span { start, end });
@@ -222,7 +222,7 @@ impl Parser {
                 self.stage = Stage::Start;
                 return Ok(Parsed::Request { consumed: next });
             }
-            self.at = next;
+            self.offset = next;
             self.stage = Stage::Length { searched: next };
         }
     }
@@ -230,23 +230,23 @@ impl Parser {
     /// The fast path: parses arguments of at most 999 bytes that are completely in the buffer. Returns
     /// whether that finished the request. All other cases are left to [`Parser::arguments`].
     #[inline]
-    fn whole_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
+    fn short_arguments(&mut self, buffer: &[u8], limits: &Limits) -> bool {
         let end_max = buffer.len().min(limits.request_bytes_max);
-        let (mut at, mut remaining) = (self.at, self.remaining);
+        let (mut offset, mut remaining) = (self.offset, self.remaining);
         while remaining > 0 {
-            let Some((length, header)) = buffer.get(at..).and_then(short_length) else { break };
-            let start = at + header;
+            let Some((length, header)) = buffer.get(offset..).and_then(short_length) else { break };
+            let start = offset + header;
             let (end, next) = (start + length, start + length + 2);
             if next > end_max || length > limits.bulk_bytes_max {
                 break;
             }
             let (Ok(start), Ok(end)) = (u32::try_from(start), u32::try_from(end)) else { break };
             self.spans.push(Span { start, end });
-            at = next;
+            offset = next;
             remaining -= 1;
         }
-        (self.at, self.remaining) = (at, remaining);
-        self.stage = Stage::Length { searched: at };
+        (self.offset, self.remaining) = (offset, remaining);
+        self.stage = Stage::Length { searched: offset };
         remaining == 0
     }
 
@@ -258,12 +258,12 @@ impl Parser {
         searched: usize,
         limits: &Limits,
     ) -> Result<Option<usize>, ProtocolError> {
-        match buffer.get(self.at) {
+        match buffer.get(self.offset) {
             Some(b'$') => {}
             Some(got) => return Err(ProtocolError::ExpectedDollar { got: *got }),
             None => return Ok(None),
         }
-        let (length, next) = match line(buffer, self.at, searched, limits.inline_bytes_max) {
+        let (length, next) = match line(buffer, self.offset, searched, limits.inline_bytes_max) {
             Line::Number { value, next } => (value, next),
             Line::Invalid => return Err(ProtocolError::InvalidBulkLength),
             Line::TooLong => return Err(ProtocolError::BulkCountTooLong),
@@ -283,20 +283,20 @@ impl Parser {
         if next.saturating_add(length) > limits.request_bytes_max.min(u32::MAX as usize) {
             return Err(ProtocolError::RequestTooBig);
         }
-        self.at = next;
+        self.offset = next;
         Ok(Some(length))
     }
 
     /// Reads an inline command whose first `searched` bytes contain no line feed.
     fn inline(&mut self, buffer: &[u8], searched: usize, limits: &Limits) -> Result<Parsed, ProtocolError> {
         let found = buffer.get(searched..).and_then(|rest| memchr::memchr(b'\n', rest));
-        let length = found.map_or(buffer.len(), |at| searched + at);
+        let length = found.map_or(buffer.len(), |offset| searched + offset);
         if length > limits.inline_bytes_max {
             return Err(ProtocolError::InlineTooLong);
         }
         if found.is_none() {
             self.stage = Stage::Inline { searched: length };
-            return Ok(Parsed::Incomplete { wanted: 1 });
+            return Ok(Parsed::Incomplete { missing_bytes: 1 });
         }
         let line = buffer.get(..length).unwrap_or_default();
         let line = line.strip_suffix(b"\r").unwrap_or(line);
@@ -314,16 +314,16 @@ impl Parser {
     #[inline]
     fn reset(&mut self) {
         self.stage = Stage::Start;
-        self.at = 0;
+        self.offset = 0;
         self.remaining = 0;
         self.spans.clear();
         if self.is_inline {
             self.is_inline = false;
             self.inline.clear();
-            self.inline.shrink_to(INLINE_BYTES_KEPT);
+            self.inline.shrink_to(INLINE_BYTES_RETAINED);
         }
-        if self.spans.capacity() > SPANS_KEPT {
-            self.spans.shrink_to(SPANS_KEPT);
+        if self.spans.capacity() > SPANS_RETAINED {
+            self.spans.shrink_to(SPANS_RETAINED);
         }
     }
 }
@@ -376,7 +376,7 @@ fn short_length(text: &[u8]) -> Option<(usize, usize)> {
 fn long_line(buffer: &[u8], start: usize, searched: usize, bytes_max: usize) -> Line {
     let from = searched.max(start);
     let found = buffer.get(from..).and_then(|rest| memchr::memchr(b'\r', rest));
-    let end = found.map_or(buffer.len(), |at| from + at);
+    let end = found.map_or(buffer.len(), |offset| from + offset);
     if end - start.min(end) > bytes_max {
         return Line::TooLong;
     }

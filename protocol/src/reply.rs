@@ -42,7 +42,7 @@ pub enum Reply {
     /// An out-of-band message.
     Push(Vec<Reply>),
     /// Several consecutive replies, as sent by commands that change subscriptions.
-    Several(Vec<Reply>),
+    Multiple(Vec<Reply>),
     /// A list of pairs: a flat array in RESP2, and an array of two-element arrays in RESP3.
     Pairs(Vec<(Reply, Reply)>),
     /// A reply that is already encoded.
@@ -98,7 +98,7 @@ impl Reply {
                 | Self::Raw(bytes)
                 | Self::Decimal(bytes)
                 | Self::Verbatim { text: bytes, .. } => bytes.len(),
-                Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Several(items) => {
+                Self::Array(items) | Self::Set(items) | Self::Push(items) | Self::Multiple(items) => {
                     items.iter().map(Self::memory_bytes).sum()
                 }
                 Self::Map(pairs) | Self::Pairs(pairs) | Self::ByKey(pairs) => {
@@ -145,12 +145,12 @@ impl Reply {
             Self::Pairs(pairs) => {
                 let is_flat = writer.resp() == Resp::Two;
                 writer.array(if is_flat { pairs.len() * 2 } else { pairs.len() });
-                for (one, other) in pairs {
+                for (first, second) in pairs {
                     if !is_flat {
                         writer.array(2);
                     }
-                    one.write(writer);
-                    other.write(writer);
+                    first.write(writer);
+                    second.write(writer);
                 }
             }
             Self::Raw(bytes) => writer.raw(bytes),
@@ -175,7 +175,7 @@ impl Reply {
                 writer.raw(digits);
                 writer.raw(b"\r\n");
             }
-            Self::Several(replies) => write_all(replies, writer),
+            Self::Multiple(replies) => write_all(replies, writer),
             Self::Push(items) => {
                 writer.push(items.len());
                 write_all(items, writer);

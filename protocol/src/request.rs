@@ -65,7 +65,7 @@ impl<'a> Args<'a> {
 
     /// A copy that outlives the read buffer.
     pub fn to_owned(&self) -> OwnedArgs {
-        OwnedArgs::of(self.iter())
+        OwnedArgs::from_slices(self.iter())
     }
 
     /// The total size of all arguments, in bytes.
@@ -147,7 +147,7 @@ pub struct OwnedArgs {
 
 impl OwnedArgs {
     /// Like collecting `items`, but allocates the exact capacity up front.
-    pub fn of<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
+    pub fn from_slices<'a>(items: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Self {
         let bytes = Vec::with_capacity(items.clone().map(<[u8]>::len).sum());
         Self { bytes, spans: Vec::with_capacity(items.len()) }.with(items)
     }
@@ -210,7 +210,7 @@ mod tests {
     use super::OwnedArgs;
 
     #[test]
-    fn an_index_behind_the_last_argument_reads_as_empty() {
+    fn an_index_past_the_last_argument_reads_as_empty() {
         let owned: OwnedArgs = ["GET", "k"].into_iter().collect();
         let args = owned.args();
         assert_eq!(args.get(2), None);

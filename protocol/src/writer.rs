@@ -151,13 +151,13 @@ impl<'o> Writer<'o> {
     /// The start of a set: `items` replies follow.
     #[inline]
     pub fn set(&mut self, items: usize) {
-        self.either(b'*', b'~', items);
+        self.versioned_header(b'*', b'~', items);
     }
 
     /// The start of an out-of-band message: `items` replies follow.
     #[inline]
     pub fn push(&mut self, items: usize) {
-        self.either(b'*', b'>', items);
+        self.versioned_header(b'*', b'>', items);
     }
 
     /// A floating-point number, with the fewest digits that round-trip, as in Redis 7.2.
@@ -203,10 +203,10 @@ impl<'o> Writer<'o> {
     }
 
     #[inline]
-    fn either(&mut self, two: u8, three: u8, items: usize) {
+    fn versioned_header(&mut self, resp2: u8, resp3: u8, items: usize) {
         let kind = match self.resp {
-            Resp::Two => two,
-            Resp::Three => three,
+            Resp::Two => resp2,
+            Resp::Three => resp3,
         };
         self.header(kind, items);
     }
@@ -246,7 +246,7 @@ impl<'o> Writer<'o> {
 mod tests {
     use super::{Resp, Writer};
 
-    fn both(write: impl Fn(&mut Writer<'_>)) -> (String, String) {
+    fn in_both_versions(write: impl Fn(&mut Writer<'_>)) -> (String, String) {
         let text = |resp| {
             let mut out = Vec::new();
             write(&mut Writer::new(&mut out, resp));
@@ -255,50 +255,59 @@ mod tests {
         (text(Resp::Two), text(Resp::Three))
     }
 
-    fn same(write: impl Fn(&mut Writer<'_>), expected: &str) {
-        assert_eq!(both(write), (expected.to_owned(), expected.to_owned()));
+    fn assert_same_in_both_versions(write: impl Fn(&mut Writer<'_>), expected: &str) {
+        assert_eq!(in_both_versions(write), (expected.to_owned(), expected.to_owned()));
     }
 
     #[test]
-    fn types_of_both_versions_are_written_alike() {
-        same(|w| w.ok(), "+OK\r\n");
-        same(|w| w.simple("PONG"), "+PONG\r\n");
-        same(|w| w.integer(-17), ":-17\r\n");
-        same(|w| w.integer(0), ":0\r\n");
-        same(|w| w.integer(i64::MIN), ":-9223372036854775808\r\n");
-        same(|w| w.count(1), ":1\r\n");
-        same(|w| w.bulk(b""), "$0\r\n\r\n");
-        same(|w| w.bulk(b"a\r\n"), "$3\r\na\r\n\r\n");
-        same(|w| w.bulk_integer(1_000_000_000_000_000), "$16\r\n1000000000000000\r\n");
+    fn shared_types_are_encoded_identically_in_resp2_and_resp3() {
+        assert_same_in_both_versions(|w| w.ok(), "+OK\r\n");
+        assert_same_in_both_versions(|w| w.simple("PONG"), "+PONG\r\n");
+        assert_same_in_both_versions(|w| w.integer(-17), ":-17\r\n");
+        assert_same_in_both_versions(|w| w.integer(0), ":0\r\n");
+        assert_same_in_both_versions(|w| w.integer(i64::MIN), ":-9223372036854775808\r\n");
+        assert_same_in_both_versions(|w| w.count(1), ":1\r\n");
+        assert_same_in_both_versions(|w| w.bulk(b""), "$0\r\n\r\n");
+        assert_same_in_both_versions(|w| w.bulk(b"a\r\n"), "$3\r\na\r\n\r\n");
+        assert_same_in_both_versions(
+            |w| w.bulk_integer(1_000_000_000_000_000),
+            "$16\r\n1000000000000000\r\n",
+        );
         for (items, header) in
             [(0, "*0\r\n"), (9, "*9\r\n"), (10, "*10\r\n"), (99, "*99\r\n"), (100, "*100\r\n")]
         {
-            same(|w| w.array(items), header);
+            assert_same_in_both_versions(|w| w.array(items), header);
         }
     }
 
     #[test]
-    fn types_that_resp2_lacks_become_its_nearest() {
+    fn resp3_types_fall_back_to_the_closest_resp2_type() {
         let pair = |two: &str, three: &str| (two.to_owned(), three.to_owned());
-        assert_eq!(both(|w| w.null()), pair("$-1\r\n", "_\r\n"));
-        assert_eq!(both(|w| w.null_array()), pair("*-1\r\n", "_\r\n"));
-        assert_eq!(both(|w| w.map(2)), pair("*4\r\n", "%2\r\n"));
-        assert_eq!(both(|w| w.set(2)), pair("*2\r\n", "~2\r\n"));
-        assert_eq!(both(|w| w.push(300)), pair("*300\r\n", ">300\r\n"));
-        assert_eq!(both(|w| w.double(1.5)), pair("$3\r\n1.5\r\n", ",1.5\r\n"));
-        assert_eq!(both(|w| w.boolean(true)), pair(":1\r\n", "#t\r\n"));
-        assert_eq!(both(|w| w.boolean(false)), pair(":0\r\n", "#f\r\n"));
-        assert_eq!(both(|w| w.big_number("-12")), pair("$3\r\n-12\r\n", "(-12\r\n"));
-        assert_eq!(both(|w| w.verbatim(*b"txt", b"ab")), pair("$2\r\nab\r\n", "=6\r\ntxt:ab\r\n"));
+        assert_eq!(in_both_versions(|w| w.null()), pair("$-1\r\n", "_\r\n"));
+        assert_eq!(in_both_versions(|w| w.null_array()), pair("*-1\r\n", "_\r\n"));
+        assert_eq!(in_both_versions(|w| w.map(2)), pair("*4\r\n", "%2\r\n"));
+        assert_eq!(in_both_versions(|w| w.set(2)), pair("*2\r\n", "~2\r\n"));
+        assert_eq!(in_both_versions(|w| w.push(300)), pair("*300\r\n", ">300\r\n"));
+        assert_eq!(in_both_versions(|w| w.double(1.5)), pair("$3\r\n1.5\r\n", ",1.5\r\n"));
+        assert_eq!(in_both_versions(|w| w.boolean(true)), pair(":1\r\n", "#t\r\n"));
+        assert_eq!(in_both_versions(|w| w.boolean(false)), pair(":0\r\n", "#f\r\n"));
+        assert_eq!(in_both_versions(|w| w.big_number("-12")), pair("$3\r\n-12\r\n", "(-12\r\n"));
+        assert_eq!(
+            in_both_versions(|w| w.verbatim(*b"txt", b"ab")),
+            pair("$2\r\nab\r\n", "=6\r\ntxt:ab\r\n")
+        );
     }
 
     #[test]
-    fn an_error_stays_one_line_whatever_a_client_put_into_it() {
-        same(|w| w.error("ERR unknown 'a\r\nb\n+OK'\r\n"), "-ERR unknown 'a  b +OK'\r\n");
+    fn line_breaks_in_an_error_are_replaced() {
+        assert_same_in_both_versions(
+            |w| w.error("ERR unknown 'a\r\nb\n+OK'\r\n"),
+            "-ERR unknown 'a  b +OK'\r\n",
+        );
     }
 
     #[test]
-    fn truncate_takes_back_what_was_written() {
+    fn truncate_discards_a_partial_reply() {
         let mut out = b"+OK\r\n".to_vec();
         let mut writer = Writer::new(&mut out, Resp::Two);
         let before = writer.written();

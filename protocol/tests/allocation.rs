@@ -6,7 +6,7 @@ use std::cell::Cell;
 use gyre_protocol::{Limits, Parsed, Parser, Resp, Writer};
 
 /// A wrapper around the system allocator that counts the bytes allocated by each thread.
-struct Counting;
+struct CountingAllocator;
 
 thread_local! {
     static BYTES: Cell<usize> = const { Cell::new(0) };
@@ -14,7 +14,7 @@ thread_local! {
 
 // SAFETY: every call goes to the system's allocator unchanged; counting touches a thread-local without a destructor.
 #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         BYTES.set(BYTES.get() + layout.size());
         // SAFETY: the caller upholds the contract of `alloc`.
@@ -28,7 +28,7 @@ unsafe impl GlobalAlloc for Counting {
 }
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// The number of bytes that `work` allocates.
 fn allocated(work: impl FnOnce()) -> usize {
@@ -93,7 +93,7 @@ fn announced_sizes_take_no_memory_before_the_bytes_arrive() {
 }
 
 #[test]
-fn memory_of_a_request_with_very_many_arguments_is_given_back() {
+fn memory_is_released_after_a_request_with_many_arguments() {
     let many = format!("*100000\r\n{}", "$0\r\n\r\n".repeat(100_000)).into_bytes();
     let mut parser = Parser::new();
     let bytes =

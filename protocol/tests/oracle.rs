@@ -106,16 +106,18 @@ fn frame3(reply: &Reply) -> Frame3 {
             Frame3::Double { data: number.unwrap_or(f64::NAN), attributes }
         }
         // These are not single frames: one is a sequence, and the other was encoded by another node.
-        other @ (Reply::Several(_) | Reply::Raw(_)) => panic!("{other:?} is not generated"),
+        other @ (Reply::Multiple(_) | Reply::Raw(_)) => panic!("{other:?} is not generated"),
     }
 }
 
 /// Whether the oracle's encoding of `reply` is expected to match Gyre's byte for byte.
-fn oracle_prints(reply: &Reply) -> bool {
+fn oracle_encodes_identically(reply: &Reply) -> bool {
     match reply {
         Reply::Double(_) | Reply::Map(_) | Reply::ByKey(_) | Reply::Set(_) => false,
-        Reply::Array(items) | Reply::Push(items) => items.iter().all(oracle_prints),
-        Reply::Pairs(pairs) => pairs.iter().all(|(one, other)| oracle_prints(one) && oracle_prints(other)),
+        Reply::Array(items) | Reply::Push(items) => items.iter().all(oracle_encodes_identically),
+        Reply::Pairs(pairs) => pairs
+            .iter()
+            .all(|(one, other)| oracle_encodes_identically(one) && oracle_encodes_identically(other)),
         _ => true,
     }
 }
@@ -162,7 +164,7 @@ proptest! {
     }
 
     #[test]
-    fn the_oracle_decodes_what_we_take_for_a_request(bytes in "[*][1-3]\r\n([$]1\r\nx\r\n|[$]3\r\na\r\n\r\n|[$]0\r\n\r\n){0,4}") {
+    fn the_oracle_decodes_every_request_that_the_parser_accepts(bytes in "[*][1-3]\r\n([$]1\r\nx\r\n|[$]3\r\na\r\n\r\n|[$]0\r\n\r\n){0,4}") {
         let mut parser = Parser::new();
         if let Ok(Parsed::Request { consumed }) = parser.parse(bytes.as_bytes(), &Limits::DEFAULT) {
             let items = parser.args(bytes.as_bytes()).iter().map(|arg| Frame2::BulkString(arg.to_vec())).collect();
@@ -172,28 +174,28 @@ proptest! {
     }
 
     #[test]
-    fn replies_in_resp2_are_what_the_oracle_reads_and_prints(reply in reply()) {
+    fn resp2_replies_match_the_oracle(reply in reply()) {
         let ours = written(&reply, Resp::Two);
         let frame = frame2(&reply);
         assert_eq!(resp2::decode::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
         // The oracle encodes every null as `$-1`, and RESP3 types through their RESP2 frames.
-        if oracle_prints(&reply) && !format!("{reply:?}").contains("NullArray") {
+        if oracle_encodes_identically(&reply) && !format!("{reply:?}").contains("NullArray") {
             assert_eq!(encode2(&frame), ours);
         }
     }
 
     #[test]
-    fn replies_in_resp3_are_what_the_oracle_reads_and_prints(reply in reply()) {
+    fn resp3_replies_match_the_oracle(reply in reply()) {
         let ours = written(&reply, Resp::Three);
         let frame = frame3(&reply);
         assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((frame.clone(), ours.len())));
-        if oracle_prints(&reply) {
+        if oracle_encodes_identically(&reply) {
             assert_eq!(encode3(&frame), ours);
         }
     }
 
     #[test]
-    fn pushes_and_doubles_are_what_the_oracle_reads(items in prop::collection::vec(leaf(), 1..6), value in any::<f64>()) {
+    fn the_oracle_decodes_pushes_and_doubles(items in prop::collection::vec(leaf(), 1..6), value in any::<f64>()) {
         let push = Reply::Push([vec![Reply::bulk("invalidate")], items].concat());
         let ours = written(&push, Resp::Three);
         assert_eq!(resp3::decode::complete::decode(&ours).expect("valid"), Some((frame3(&push), ours.len())));
@@ -208,14 +210,14 @@ proptest! {
 }
 
 #[test]
-fn the_oracle_still_reserves_a_stray_byte_for_integers_near_10_to_the_15() {
+fn the_oracle_still_reserves_an_extra_byte_for_integers_near_10_to_the_15() {
     let frame = Frame2::Integer(999_999_999_999_999);
     assert_eq!(frame.encode_len(false), b":999999999999999\r\n".len() + 1);
     assert_eq!(written(&Reply::Integer(999_999_999_999_999), Resp::Two), b":999999999999999\r\n");
 }
 
 #[test]
-fn the_oracle_still_refuses_inline_commands() {
+fn the_oracle_still_rejects_inline_commands() {
     assert!(resp2::decode::decode(b"PING\r\n").is_err());
     assert!(matches!(Parser::new().parse(b"PING\r\n", &Limits::DEFAULT), Ok(Parsed::Request { .. })));
 }

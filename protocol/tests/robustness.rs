@@ -11,7 +11,7 @@ fn quoted(argument: &[u8]) -> String {
 
 proptest! {
     #[test]
-    fn quoted_arguments_survive_an_inline_command(arguments in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..6)) {
+    fn quoted_arguments_round_trip_through_an_inline_command(arguments in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..6)) {
         let line = arguments.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ") + "\r\n";
         let mut parser = Parser::new();
         assert_eq!(parser.parse(line.as_bytes(), &Limits::DEFAULT), Ok(Parsed::Request { consumed: line.len() }));

@@ -17,7 +17,7 @@ const SMALL: Limits = Limits {
 struct Session {
     requests: Vec<Vec<Vec<u8>>>,
     error: Option<ProtocolError>,
-    left: Vec<u8>,
+    unparsed: Vec<u8>,
 }
 
 /// Feeds `pieces` to one parser as a connection does.
@@ -35,8 +35,8 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
                     assert!(consumed > 0, "an empty request must consume bytes");
                     buffer.drain(..consumed);
                 }
-                Ok(Parsed::Incomplete { wanted }) => {
-                    assert!(wanted > 0, "an incomplete request must lack at least one byte");
+                Ok(Parsed::Incomplete { missing_bytes }) => {
+                    assert!(missing_bytes > 0, "an incomplete request must lack at least one byte");
                     break;
                 }
                 Err(error) => {
@@ -46,12 +46,12 @@ fn session<'p>(pieces: impl IntoIterator<Item = &'p [u8]>, limits: &Limits) -> S
             }
         }
     }
-    session.left = buffer;
+    session.unparsed = buffer;
     session
 }
 
 /// Asserts that `stream` parses identically in one piece, byte by byte, and in pieces of `size`.
-fn assert_same_however_cut(stream: &[u8], size: usize) {
+fn assert_independent_of_splits(stream: &[u8], size: usize) {
     let whole = session([stream], &SMALL);
     assert_eq!(session(stream.chunks(1), &SMALL), whole, "{}", stream.escape_ascii());
     assert_eq!(session(stream.chunks(size), &SMALL), whole, "{}", stream.escape_ascii());
@@ -59,7 +59,7 @@ fn assert_same_however_cut(stream: &[u8], size: usize) {
 
 /// Streams that look like RESP more often than random bytes do.
 fn resp_like() -> impl Strategy<Value = Vec<u8>> {
-    let word = prop_oneof![
+    let fragment = prop_oneof![
         Just(b"*1\r\n".to_vec()),
         Just(b"*3\r\n".to_vec()),
         Just(b"$3\r\nSET\r\n".to_vec()),
@@ -73,7 +73,7 @@ fn resp_like() -> impl Strategy<Value = Vec<u8>> {
         "[ -~\r\n\"']{0,40}".prop_map(String::into_bytes),
         prop::collection::vec(any::<u8>(), 0..8),
     ];
-    prop::collection::vec(word, 0..12).prop_map(|words| words.concat())
+    prop::collection::vec(fragment, 0..12).prop_map(|fragments| fragments.concat())
 }
 
 /// Streams of whole requests within [`SMALL`].
@@ -97,22 +97,22 @@ fn encode(requests: &[Vec<Vec<u8>>]) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn valid_requests_come_out_as_they_went_in_wherever_they_are_cut(requests in valid()) {
+    fn valid_requests_round_trip_at_any_split_point(requests in valid()) {
         let stream = encode(&requests);
-        for cut in 0..=stream.len() {
-            let (first, second) = stream.split_at(cut);
+        for split in 0..=stream.len() {
+            let (first, second) = stream.split_at(split);
             let session = session([first, second], &SMALL);
-            assert_eq!((&session.requests, session.error, session.left.len()), (&requests, None, 0));
+            assert_eq!((&session.requests, session.error, session.unparsed.len()), (&requests, None, 0));
         }
     }
 
     #[test]
-    fn streams_that_resemble_resp_read_the_same_however_cut(stream in resp_like(), size in 2_usize..20) {
-        assert_same_however_cut(&stream, size);
+    fn parsing_resp_like_input_is_independent_of_splits(stream in resp_like(), size in 2_usize..20) {
+        assert_independent_of_splits(&stream, size);
     }
 
     #[test]
-    fn random_bytes_read_the_same_however_cut(stream in prop::collection::vec(any::<u8>(), 0..300), size in 2_usize..50) {
-        assert_same_however_cut(&stream, size);
+    fn parsing_random_bytes_is_independent_of_splits(stream in prop::collection::vec(any::<u8>(), 0..300), size in 2_usize..50) {
+        assert_independent_of_splits(&stream, size);
     }
 }

@@ -18,7 +18,7 @@ pub enum Error {
     UnknownType(u8),
     /// The input is not an RDB file.
     #[error("not a Redis RDB file")]
-    NoDump,
+    NotRdb,
     /// A value needs more memory than the caller allows.
     #[error("a value needs more than {bytes_max} bytes of memory")]
     TooLarge { bytes_max: u64 },

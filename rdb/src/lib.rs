@@ -7,10 +7,10 @@
 //!
 //! No input causes a panic, or makes a value use more memory than the caller allows.
 
+mod aof;
 mod encode;
 mod error;
 mod file;
-mod log;
 mod lzf;
 mod packed;
 mod payload;
@@ -20,11 +20,11 @@ mod stream;
 mod tests;
 mod value;
 
+pub use aof::AofReader;
 pub use error::{Error, Unsupported};
-pub use file::{Entry, File, Item, Writer};
-pub use log::Commands;
+pub use file::{DumpEntry, FileItem, RdbReader, RdbWriter};
 pub use payload::{dump, restore};
-pub use stream::{Consumer, Group, Pending, Stream, StreamEntry};
+pub use stream::{ConsumerGroup, PendingEntry, StreamConsumer, StreamEntry, StreamValue};
 
 /// The value of a key.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,13 +36,13 @@ pub enum Value {
     SortedSet(Vec<(Vec<u8>, f64)>),
     /// Fields with their values.
     Hash(Vec<(Vec<u8>, Vec<u8>)>),
-    Stream(Stream),
+    Stream(StreamValue),
 }
 
 impl Value {
     /// Whether this is an empty collection, which Redis does not allow as a key. Streams are exempt, because
     /// they may be empty.
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty_collection(&self) -> bool {
         match self {
             Value::List(elements) | Value::Set(elements) => elements.is_empty(),
             Value::SortedSet(members) => members.is_empty(),

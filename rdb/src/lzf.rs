@@ -6,7 +6,7 @@
 
 use crate::Error;
 
-const DAMAGED: Error = Error::Malformed("invalid LZF-compressed string");
+const CORRUPT: Error = Error::Malformed("invalid LZF-compressed string");
 
 /// Decompresses `input`, which must yield exactly `length` bytes. Memory is allocated only as the output
 /// grows.
@@ -15,26 +15,27 @@ pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     while let Some((&control, after)) = rest.split_first() {
         let high = usize::from(control >> 5);
         if high == 0 {
-            let (literal, after) = after.split_at_checked(usize::from(control) + 1).ok_or(DAMAGED)?;
+            let (literal, after) = after.split_at_checked(usize::from(control) + 1).ok_or(CORRUPT)?;
             out.extend_from_slice(literal);
             rest = after;
         } else {
-            let (more, after) = if high == 7 { after.split_first().ok_or(DAMAGED)? } else { (&0, after) };
-            let (low, after) = after.split_first().ok_or(DAMAGED)?;
-            let back = (usize::from(control & 0x1f) << 8 | usize::from(*low)) + 1;
-            repeat(&mut out, back, high + usize::from(*more) + 2)?;
+            let (extra_length, after) =
+                if high == 7 { after.split_first().ok_or(CORRUPT)? } else { (&0, after) };
+            let (low, after) = after.split_first().ok_or(CORRUPT)?;
+            let distance = (usize::from(control & 0x1f) << 8 | usize::from(*low)) + 1;
+            copy_back_reference(&mut out, distance, high + usize::from(*extra_length) + 2)?;
             rest = after;
         }
         if out.len() as u64 > length {
-            return Err(DAMAGED);
+            return Err(CORRUPT);
         }
     }
-    if out.len() as u64 == length { Ok(out) } else { Err(DAMAGED) }
+    if out.len() as u64 == length { Ok(out) } else { Err(CORRUPT) }
 }
 
 /// Copies `count` bytes from `distance` bytes before the end of `out`. The source may overlap the appended bytes.
-fn repeat(out: &mut Vec<u8>, back: usize, mut count: usize) -> Result<(), Error> {
-    let start = out.len().checked_sub(back).ok_or(DAMAGED)?;
+fn copy_back_reference(out: &mut Vec<u8>, distance: usize, mut count: usize) -> Result<(), Error> {
+    let start = out.len().checked_sub(distance).ok_or(CORRUPT)?;
     while count > 0 {
         let part = count.min(out.len() - start);
         out.extend_from_within(start..start + part);
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_repeats_is_written_out() {
+    fn back_references_are_expanded_and_corrupt_input_is_rejected() {
         assert_eq!(decompress(b"\x01ab\xe0\x01\x01\x00!", 13).unwrap(), b"abababababab!"[..]);
         assert_eq!(decompress(b"\x00a\x20\x00", 4).unwrap(), b"aaaa");
         for (input, length) in

@@ -3,29 +3,29 @@
 
 use crate::Error;
 
-const DAMAGED: Error = Error::Malformed("invalid listpack, ziplist, zipmap or intset");
+const CORRUPT: Error = Error::Malformed("invalid listpack, ziplist, zipmap or intset");
 
 /// An element of a packed collection.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Packed<'a> {
+pub(crate) enum PackedElement<'a> {
     Bytes(&'a [u8]),
     Integer(i64),
 }
 
-impl Packed<'_> {
+impl PackedElement<'_> {
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {
-            Packed::Bytes(bytes) => bytes.to_vec(),
-            Packed::Integer(number) => number.to_string().into_bytes(),
+            PackedElement::Bytes(bytes) => bytes.to_vec(),
+            PackedElement::Integer(number) => number.to_string().into_bytes(),
         }
     }
 
     /// The element as an integer, parsing it if it is a string.
     pub(crate) fn integer(self) -> Result<i64, Error> {
         match self {
-            Packed::Integer(number) => Ok(number),
-            Packed::Bytes(bytes) => {
-                std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok()).ok_or(DAMAGED)
+            PackedElement::Integer(number) => Ok(number),
+            PackedElement::Bytes(bytes) => {
+                std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok()).ok_or(CORRUPT)
             }
         }
     }
@@ -44,68 +44,68 @@ pub(crate) fn score(text: &[u8]) -> Result<f64, Error> {
 
 /// The encoding of a packed collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum Encoding {
     Listpack,
     Ziplist,
     Zipmap,
     /// An intset, with the width of each integer in bytes.
-    Integers(usize),
+    Intset(usize),
 }
 
 /// An iterator over the elements of a packed collection.
 #[derive(Clone, Debug)]
-pub(crate) struct Pack<'a> {
-    form: Form,
+pub(crate) struct PackedReader<'a> {
+    encoding: Encoding,
     rest: Bytes<'a>,
     /// Whether the next element is a zipmap value rather than a key.
     is_value: bool,
 }
 
-impl<'a> Pack<'a> {
-    pub(crate) fn new(form: Form, bytes: &'a [u8]) -> Result<Pack<'a>, Error> {
-        let (mut rest, mut form) = (Bytes(bytes), form);
-        match &mut form {
+impl<'a> PackedReader<'a> {
+    pub(crate) fn new(encoding: Encoding, bytes: &'a [u8]) -> Result<PackedReader<'a>, Error> {
+        let (mut rest, mut encoding) = (Bytes(bytes), encoding);
+        match &mut encoding {
             // Skip the total size and the element count.
-            Form::Listpack => drop(rest.take(6)?),
+            Encoding::Listpack => drop(rest.take(6)?),
             // Skip the total size, the tail offset and the element count.
-            Form::Ziplist => drop(rest.take(10)?),
-            Form::Zipmap => drop(rest.take(1)?),
-            Form::Integers(width) => {
-                *width = rest.little(4)?;
-                let count = rest.little(4)?;
+            Encoding::Ziplist => drop(rest.take(10)?),
+            Encoding::Zipmap => drop(rest.take(1)?),
+            Encoding::Intset(width) => {
+                *width = rest.little_endian(4)?;
+                let count = rest.little_endian(4)?;
                 if !matches!(width, 2 | 4 | 8) || count.checked_mul(*width) != Some(rest.0.len()) {
-                    return Err(DAMAGED);
+                    return Err(CORRUPT);
                 }
             }
         }
-        Ok(Pack { form, rest, is_value: false })
+        Ok(PackedReader { encoding, rest, is_value: false })
     }
 
     /// The next element, or an error if there is none.
-    pub(crate) fn expect(&mut self) -> Result<Packed<'a>, Error> {
-        self.next().ok_or(DAMAGED)?
+    pub(crate) fn expect_next(&mut self) -> Result<PackedElement<'a>, Error> {
+        self.next().ok_or(CORRUPT)?
     }
 }
 
-impl<'a> Iterator for Pack<'a> {
-    type Item = Result<Packed<'a>, Error>;
+impl<'a> Iterator for PackedReader<'a> {
+    type Item = Result<PackedElement<'a>, Error>;
 
-    fn next(&mut self) -> Option<Result<Packed<'a>, Error>> {
-        let is_end = match self.form {
-            Form::Integers(_) => self.rest.0.is_empty(),
+    fn next(&mut self) -> Option<Result<PackedElement<'a>, Error>> {
+        let is_end = match self.encoding {
+            Encoding::Intset(_) => self.rest.0.is_empty(),
             _ => self.rest.0 == b"\xff",
         };
-        (!is_end).then(|| match self.form {
-            Form::Listpack => self.rest.listpack(),
-            Form::Ziplist => self.rest.ziplist(),
-            Form::Integers(width) => self.rest.integer(width),
-            Form::Zipmap => {
+        (!is_end).then(|| match self.encoding {
+            Encoding::Listpack => self.rest.listpack(),
+            Encoding::Ziplist => self.rest.ziplist(),
+            Encoding::Intset(width) => self.rest.integer(width),
+            Encoding::Zipmap => {
                 let length = self.rest.zipmap_length()?;
-                let free = if self.is_value { self.rest.little(1)? } else { 0 };
+                let free = if self.is_value { self.rest.little_endian(1)? } else { 0 };
                 self.is_value = !self.is_value;
                 let element = self.rest.take(length)?;
                 self.rest.take(free)?;
-                Ok(Packed::Bytes(element))
+                Ok(PackedElement::Bytes(element))
             }
         })
     }
@@ -116,7 +116,7 @@ struct Bytes<'a>(&'a [u8]);
 
 impl<'a> Bytes<'a> {
     fn take(&mut self, count: usize) -> Result<&'a [u8], Error> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(DAMAGED)?;
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(CORRUPT)?;
         self.0 = rest;
         Ok(taken)
     }
@@ -126,79 +126,79 @@ impl<'a> Bytes<'a> {
     }
 
     /// Reads a little-endian length of `width` bytes.
-    fn little(&mut self, width: usize) -> Result<usize, Error> {
+    fn little_endian(&mut self, width: usize) -> Result<usize, Error> {
         Ok(self.take(width)?.iter().rev().fold(0, |length, byte| length << 8 | usize::from(*byte)))
     }
 
     /// Reads a big-endian length of `width` bytes, with `high` as its most significant bits.
-    fn big(&mut self, high: u8, width: usize) -> Result<usize, Error> {
+    fn big_endian(&mut self, high: u8, width: usize) -> Result<usize, Error> {
         Ok(self.take(width)?.iter().fold(high.into(), |length, byte| length << 8 | usize::from(*byte)))
     }
 
     /// Reads a signed little-endian integer of `width` bytes.
-    fn integer(&mut self, width: usize) -> Result<Packed<'a>, Error> {
+    fn integer(&mut self, width: usize) -> Result<PackedElement<'a>, Error> {
         let mut bytes = [0; 8];
         let taken = self.take(width)?;
         bytes.iter_mut().rev().zip(taken.iter().rev()).for_each(|(to, byte)| *to = *byte);
-        Ok(Packed::Integer(i64::from_le_bytes(bytes) >> (64 - 8 * width.clamp(1, 8))))
+        Ok(PackedElement::Integer(i64::from_le_bytes(bytes) >> (64 - 8 * width.clamp(1, 8))))
     }
 
-    fn string(&mut self, length: usize) -> Result<Packed<'a>, Error> {
-        self.take(length).map(Packed::Bytes)
+    fn string(&mut self, length: usize) -> Result<PackedElement<'a>, Error> {
+        self.take(length).map(PackedElement::Bytes)
     }
 
     /// Reads a listpack entry: the element, followed by its length for backward traversal.
-    fn listpack(&mut self) -> Result<Packed<'a>, Error> {
+    fn listpack(&mut self) -> Result<PackedElement<'a>, Error> {
         let before = self.0.len();
         let first = self.byte()?;
         let element = match first {
-            0..=0x7f => Packed::Integer(first.into()),
+            0..=0x7f => PackedElement::Integer(first.into()),
             0x80..=0xbf => self.string(usize::from(first & 0x3f))?,
             0xc0..=0xdf => {
                 let number = i64::from(first & 0x1f) << 8 | i64::from(self.byte()?);
-                Packed::Integer(if number < 1 << 12 { number } else { number - (1 << 13) })
+                PackedElement::Integer(if number < 1 << 12 { number } else { number - (1 << 13) })
             }
             0xe0..=0xef => {
-                let length = self.big(first & 0x0f, 1)?;
+                let length = self.big_endian(first & 0x0f, 1)?;
                 self.string(length)?
             }
             0xf0 => {
-                let length = self.little(4)?;
+                let length = self.little_endian(4)?;
                 self.string(length)?
             }
             0xf1..=0xf3 => self.integer(usize::from(first - 0xef))?,
             0xf4 => self.integer(8)?,
-            0xf5..=0xff => return Err(DAMAGED),
+            0xf5..=0xff => return Err(CORRUPT),
         };
         self.take(back_length_bytes(before - self.0.len()))?;
         Ok(element)
     }
 
     /// Reads a ziplist entry: the length of the previous entry, followed by the element.
-    fn ziplist(&mut self) -> Result<Packed<'a>, Error> {
+    fn ziplist(&mut self) -> Result<PackedElement<'a>, Error> {
         if self.byte()? == 0xfe {
             self.take(4)?;
         }
         let first = self.byte()?;
         let length = match first {
             0..=0x3f => usize::from(first),
-            0x40..=0x7f => self.big(first & 0x3f, 1)?,
-            0x80 => self.big(0, 4)?,
+            0x40..=0x7f => self.big_endian(first & 0x3f, 1)?,
+            0x80 => self.big_endian(0, 4)?,
             0xc0 => return self.integer(2),
             0xd0 => return self.integer(4),
             0xe0 => return self.integer(8),
             0xf0 => return self.integer(3),
             0xfe => return self.integer(1),
-            0xf1..=0xfd => return Ok(Packed::Integer(i64::from(first & 0x0f) - 1)),
-            _ => return Err(DAMAGED),
+            0xf1..=0xfd => return Ok(PackedElement::Integer(i64::from(first & 0x0f) - 1)),
+            _ => return Err(CORRUPT),
         };
         self.string(length)
     }
 
     fn zipmap_length(&mut self) -> Result<usize, Error> {
         match self.byte()? {
-            0xfe => self.little(4),
-            0xff => Err(DAMAGED),
+            0xfe => self.little_endian(4),
+            0xff => Err(CORRUPT),
             length => Ok(length.into()),
         }
     }
@@ -217,12 +217,12 @@ fn back_length_bytes(length: usize) -> usize {
 
 /// Builds a listpack.
 #[derive(Default)]
-pub(crate) struct Builder {
+pub(crate) struct ListpackBuilder {
     elements: Vec<u8>,
     count: usize,
 }
 
-impl Builder {
+impl ListpackBuilder {
     pub(crate) fn integer(&mut self, number: i64) {
         match (u8::try_from(number), i16::try_from(number)) {
             (Ok(small @ 0..=0x7f), _) => self.put(&[small], &[]),
@@ -248,9 +248,9 @@ impl Builder {
         self.elements.extend_from_slice(content);
         let length = head.len() + content.len();
         // Seven bits per byte, most significant first. The high bit is set in all bytes but the first.
-        for place in (0..back_length_bytes(length)).rev() {
-            let is_first = place + 1 == back_length_bytes(length);
-            let bits = u8::try_from(length >> (7 * place) & 0x7f).unwrap_or_default();
+        for byte_index in (0..back_length_bytes(length)).rev() {
+            let is_first = byte_index + 1 == back_length_bytes(length);
+            let bits = u8::try_from(length >> (7 * byte_index) & 0x7f).unwrap_or_default();
             self.elements.push(if is_first { bits } else { bits | 0x80 });
         }
         self.count += 1;
@@ -270,27 +270,27 @@ mod tests {
 
     use super::*;
 
-    fn all(form: Form, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
-        Pack::new(form, bytes)?.map(|element| element.map(Packed::into_bytes)).collect()
+    fn all(encoding: Encoding, bytes: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+        PackedReader::new(encoding, bytes)?.map(|element| element.map(PackedElement::into_bytes)).collect()
     }
 
     #[test]
-    fn packs_that_redis_no_longer_writes_are_read() {
+    fn legacy_encodings_are_decoded() {
         let zipmap = b"\x02\x03foo\x03\x00bar\x05hello\x05\x02world..\xff";
-        assert_eq!(all(Form::Zipmap, zipmap).unwrap(), [&b"foo"[..], b"bar", b"hello", b"world"]);
+        assert_eq!(all(Encoding::Zipmap, zipmap).unwrap(), [&b"foo"[..], b"bar", b"hello", b"world"]);
         let ziplist = b"\0\0\0\0\0\0\0\0\0\0\x00\x02ab\x04\xf3\x02\xfe\xff\x03\xc0\x00\x01\xfe\0\0\0\0\xf0\xff\xff\xff\xff";
-        assert_eq!(all(Form::Ziplist, ziplist).unwrap(), [&b"ab"[..], b"2", b"-1", b"256", b"-1"]);
+        assert_eq!(all(Encoding::Ziplist, ziplist).unwrap(), [&b"ab"[..], b"2", b"-1", b"256", b"-1"]);
         let integers = b"\x02\0\0\0\x02\0\0\0\xfe\xff\x05\x00";
-        assert_eq!(all(Form::Integers(0), integers).unwrap(), [&b"-2"[..], b"5"]);
-        assert!(all(Form::Integers(0), b"\x03\0\0\0\x01\0\0\0\0\0\0").is_err());
+        assert_eq!(all(Encoding::Intset(0), integers).unwrap(), [&b"-2"[..], b"5"]);
+        assert!(all(Encoding::Intset(0), b"\x03\0\0\0\x01\0\0\0\0\0\0").is_err());
     }
 
     proptest! {
         #[test]
-        fn what_is_packed_is_unpacked(
+        fn listpacks_round_trip(
             numbers: Vec<i64>, small in prop::collection::vec(-9_000i64..9_000, 0..9), lengths in prop::collection::vec(0usize..20_000, 0..9)
         ) {
-            let (mut builder, mut expected) = (Builder::default(), Vec::new());
+            let (mut builder, mut expected) = (ListpackBuilder::default(), Vec::new());
             for number in numbers.into_iter().chain(small) {
                 builder.integer(number);
                 expected.push(number.to_string().into_bytes());
@@ -299,14 +299,14 @@ mod tests {
                 builder.string(&vec![7; length]);
                 expected.push(vec![7; length]);
             }
-            prop_assert_eq!(all(Form::Listpack, &builder.finish()).unwrap(), expected);
+            prop_assert_eq!(all(Encoding::Listpack, &builder.finish()).unwrap(), expected);
         }
 
         #[test]
         fn unpacking_never_panics(mut bytes: Vec<u8>) {
             bytes.push(0xff);
-            for form in [Form::Listpack, Form::Ziplist, Form::Zipmap, Form::Integers(0)] {
-                let _ = all(form, &bytes);
+            for encoding in [Encoding::Listpack, Encoding::Ziplist, Encoding::Zipmap, Encoding::Intset(0)] {
+                let _ = all(encoding, &bytes);
             }
         }
     }

@@ -13,8 +13,8 @@ pub fn dump(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode::put_value(&mut bytes, value);
     bytes.extend_from_slice(&VERSION.to_le_bytes());
-    let sum = CHECKSUM.checksum(&bytes);
-    bytes.extend_from_slice(&sum.to_le_bytes());
+    let checksum = CHECKSUM.checksum(&bytes);
+    bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
@@ -32,9 +32,9 @@ pub fn restore(payload: &[u8], bytes_max: u64) -> Result<Value, Error> {
 
 /// Verifies a payload's checksum. Returns its type byte and value as one slice, and its version.
 pub(crate) fn split(payload: &[u8]) -> Result<(&[u8], u16), Error> {
-    let (summed, sum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
-    let (content, version) = summed.split_last_chunk().ok_or(Error::Checksum)?;
-    if CHECKSUM.checksum(summed) != u64::from_le_bytes(*sum) {
+    let (checksummed, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
+    let (content, version) = checksummed.split_last_chunk().ok_or(Error::Checksum)?;
+    if CHECKSUM.checksum(checksummed) != u64::from_le_bytes(*checksum) {
         return Err(Error::Checksum);
     }
     Ok((content, u16::from_le_bytes(*version)))

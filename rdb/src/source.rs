@@ -4,13 +4,13 @@ use std::io::Read;
 
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
-use crate::packed::Packed;
+use crate::packed::PackedElement;
 use crate::{Error, lzf};
 
 pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// Maximum preallocation for a string before its bytes have been read.
-const AHEAD_BYTES: u64 = 64 << 10;
+const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
 /// Accounted overhead of a collection element, in addition to its bytes.
 const ELEMENT_BYTES: u64 = 32;
 
@@ -24,26 +24,26 @@ enum Length {
 pub(crate) struct Source<R> {
     input: R,
     /// The running checksum of the input, if enabled.
-    sum: Option<Digest<'static, u64, Table<16>>>,
+    checksum: Option<Digest<'static, u64, Table<16>>>,
     value_bytes_max: u64,
     /// The part of `value_bytes_max` that remains for the current value.
-    room: u64,
+    remaining_bytes: u64,
 }
 
 impl<R: Read> Source<R> {
     /// Reads from `input`. Each value may use up to `value_bytes_max` of memory.
     pub(crate) fn new(input: R, value_bytes_max: u64) -> Source<R> {
-        Source { input, sum: None, value_bytes_max, room: value_bytes_max }
+        Source { input, checksum: None, value_bytes_max, remaining_bytes: value_bytes_max }
     }
 
     /// Starts computing the checksum.
-    pub(crate) fn begin_sum(&mut self) {
-        self.sum = Some(CHECKSUM.digest());
+    pub(crate) fn start_checksum(&mut self) {
+        self.checksum = Some(CHECKSUM.digest());
     }
 
     /// The checksum of the bytes read since [`Source::start_checksum`].
-    pub(crate) fn end_sum(&mut self) -> u64 {
-        self.sum.take().map_or(0, |sum| sum.finalize())
+    pub(crate) fn finish_checksum(&mut self) -> u64 {
+        self.checksum.take().map_or(0, |checksum| checksum.finalize())
     }
 
     /// Returns the unread input.
@@ -53,28 +53,28 @@ impl<R: Read> Source<R> {
 
     /// Resets the memory limit for a new value.
     pub(crate) fn begin_value(&mut self) {
-        self.room = self.value_bytes_max;
+        self.remaining_bytes = self.value_bytes_max;
     }
 
     /// Counts an element of `bytes` against the current value's memory limit.
-    pub(crate) fn spend(&mut self, bytes: u64) -> Result<(), Error> {
-        let left = self.room.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_BYTES));
-        self.room = left.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
+    pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
+        let left = self.remaining_bytes.checked_sub(bytes).and_then(|left| left.checked_sub(ELEMENT_BYTES));
+        self.remaining_bytes = left.ok_or(Error::TooLarge { bytes_max: self.value_bytes_max })?;
         Ok(())
     }
 
     /// Copies an element of a packed collection, counting it against the memory limit.
-    pub(crate) fn own(&mut self, element: Packed<'_>) -> Result<Vec<u8>, Error> {
+    pub(crate) fn copy_element(&mut self, element: PackedElement<'_>) -> Result<Vec<u8>, Error> {
         let bytes = element.into_bytes();
-        self.spend(bytes.len() as u64)?;
+        self.charge(bytes.len() as u64)?;
         Ok(bytes)
     }
 
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], Error> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes)?;
-        if let Some(sum) = &mut self.sum {
-            sum.update(&bytes);
+        if let Some(checksum) = &mut self.checksum {
+            checksum.update(&bytes);
         }
         Ok(bytes)
     }
@@ -84,14 +84,15 @@ impl<R: Read> Source<R> {
     }
 
     fn bytes(&mut self, count: u64) -> Result<Vec<u8>, Error> {
-        self.spend(count)?;
-        let mut bytes = Vec::with_capacity(usize::try_from(count.min(AHEAD_BYTES)).unwrap_or_default());
+        self.charge(count)?;
+        let mut bytes =
+            Vec::with_capacity(usize::try_from(count.min(PREALLOCATION_BYTES_MAX)).unwrap_or_default());
         self.input.by_ref().take(count).read_to_end(&mut bytes)?;
         if (bytes.len() as u64) < count {
             return Err(Error::Truncated);
         }
-        if let Some(sum) = &mut self.sum {
-            sum.update(&bytes);
+        if let Some(checksum) = &mut self.checksum {
+            checksum.update(&bytes);
         }
         Ok(bytes)
     }
@@ -126,20 +127,20 @@ impl<R: Read> Source<R> {
             Length::Special(3) => {
                 let (compressed, length) = (self.length()?, self.length()?);
                 let compressed = self.bytes(compressed)?;
-                self.spend(length)?;
+                self.charge(length)?;
                 return lzf::decompress(&compressed, length);
             }
             Length::Special(_) => return Err(Error::Malformed("invalid string encoding")),
         };
-        self.spend(0)?;
+        self.charge(0)?;
         Ok(number.to_string().into_bytes())
     }
 
     /// Reads a length, followed by that many items.
-    pub(crate) fn many<T>(
+    pub(crate) fn sequence<T>(
         &mut self,
-        mut take: impl FnMut(&mut Source<R>) -> Result<T, Error>,
+        mut read_item: impl FnMut(&mut Source<R>) -> Result<T, Error>,
     ) -> Result<Vec<T>, Error> {
-        (0..self.length()?).map(|_| take(self)).collect()
+        (0..self.length()?).map(|_| read_item(self)).collect()
     }
 }

@@ -10,7 +10,7 @@
 
 use std::io::Read;
 
-use crate::packed::{Builder, Form, Pack, Packed};
+use crate::packed::{Encoding, ListpackBuilder, PackedElement, PackedReader};
 use crate::source::Source;
 use crate::{Error, encode};
 
@@ -37,39 +37,39 @@ pub(crate) enum Version {
 
 /// A stream. Entry IDs have the time in their upper 64 bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stream {
+pub struct StreamValue {
     /// Sorted by ID.
     pub entries: Vec<StreamEntry>,
     pub last_id: u128,
     /// The greatest ID that was deleted explicitly, or 0.
     pub deleted_id: u128,
     /// How many entries were ever added.
-    pub added: u64,
-    pub groups: Vec<Group>,
+    pub entries_added: u64,
+    pub groups: Vec<ConsumerGroup>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamEntry {
     pub id: u128,
     /// Alternating fields and values.
-    pub words: Vec<Vec<u8>>,
+    pub fields_and_values: Vec<Vec<u8>>,
 }
 
 /// A consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Group {
+pub struct ConsumerGroup {
     pub name: Vec<u8>,
     /// The ID of the last delivered entry.
     pub last_id: u128,
     /// The number of entries that the group has read, if known.
-    pub read: Option<u64>,
-    pub consumers: Vec<Consumer>,
+    pub entries_read: Option<u64>,
+    pub consumers: Vec<StreamConsumer>,
     /// The pending entries list (delivered but not acknowledged), sorted by ID.
-    pub pending: Vec<Pending>,
+    pub pending: Vec<PendingEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Consumer {
+pub struct StreamConsumer {
     pub name: Vec<u8>,
     /// The time of the consumer's last attempted read, as a Unix time in milliseconds.
     pub seen_ms: u64,
@@ -78,7 +78,7 @@ pub struct Consumer {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingEntry {
     pub id: u128,
     /// The owning consumer, as an index into [`ConsumerGroup::consumers`].
     pub consumer: usize,
@@ -88,8 +88,8 @@ pub struct Pending {
     pub count: u64,
 }
 
-fn id(ms: u64, number: u64) -> u128 {
-    u128::from(ms) << 64 | u128::from(number)
+fn id(ms: u64, sequence: u64) -> u128 {
+    u128::from(ms) << 64 | u128::from(sequence)
 }
 
 /// Splits an ID into its time and sequence number.
@@ -103,8 +103,8 @@ fn take_id<R: Read>(source: &mut Source<R>) -> Result<u128, Error> {
     Ok(id(ms, source.length()?))
 }
 
-pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<Stream, Error> {
-    let mut stream = Stream::default();
+pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<StreamValue, Error> {
+    let mut stream = StreamValue::default();
     for _ in 0..source.length()? {
         let master = <[u8; 16]>::try_from(source.string()?);
         let master = master.map_err(|_| Error::Malformed("invalid stream entry ID"))?;
@@ -113,31 +113,31 @@ pub(crate) fn read<R: Read>(source: &mut Source<R>, version: Version) -> Result<
     }
     let _length = source.length()?;
     stream.last_id = take_id(source)?;
-    stream.added = stream.entries.len() as u64;
+    stream.entries_added = stream.entries.len() as u64;
     if version >= Version::Two {
         let _first = take_id(source)?;
         stream.deleted_id = take_id(source)?;
-        stream.added = source.length()?;
+        stream.entries_added = source.length()?;
     }
-    stream.groups = source.many(|source| read_group(source, version))?;
+    stream.groups = source.sequence(|source| read_group(source, version))?;
     if version >= Version::Four {
         skip_producers(source)?;
     }
     if version == Version::One {
         let read: Vec<Option<u64>> =
             stream.groups.iter().map(|group| stream.read_up_to(group.last_id)).collect();
-        stream.groups.iter_mut().zip(read).for_each(|(group, read)| group.read = read);
+        stream.groups.iter_mut().zip(read).for_each(|(group, read)| group.entries_read = read);
     }
     Ok(stream)
 }
 
-impl Stream {
+impl StreamValue {
     /// The number of entries up to `id`, in the cases where Redis 7.0 can infer it when loading an older
     /// stream encoding.
     fn read_up_to(&self, id: u128) -> Option<u64> {
         match self.entries.first() {
             None => Some(0),
-            Some(_) if id == self.last_id => Some(self.added),
+            Some(_) if id == self.last_id => Some(self.entries_added),
             Some(first) if id <= first.id => Some(u64::from(id == first.id)),
             Some(_) => None,
         }
@@ -147,9 +147,9 @@ impl Stream {
 /// Skips the idempotency IDs with which Redis 8.6 deduplicates recently added entries.
 fn skip_producers<R: Read>(source: &mut Source<R>) -> Result<(), Error> {
     let (_seconds, _count_max) = (source.length()?, source.length()?);
-    source.many(|source| {
+    source.sequence(|source| {
         source.string()?;
-        source.many(|source| {
+        source.sequence(|source| {
             source.string()?;
             take_id(source)
         })
@@ -164,59 +164,60 @@ fn read_entries<R: Read>(
     listpack: &[u8],
     entries: &mut Vec<StreamEntry>,
 ) -> Result<(), Error> {
-    let mut pack = Pack::new(Form::Listpack, listpack)?;
-    let (_entries, _deleted) = (pack.expect()?, pack.expect()?);
-    let count = pack.expect()?.integer()?;
-    let fields = (0..count).map(|_| source.spend(0).and_then(|()| pack.expect()));
-    let fields = fields.collect::<Result<Vec<Packed<'_>>, Error>>()?;
-    let _end = pack.expect()?;
-    let (master_ms, master_number) = parts(master);
-    while let Some(flags) = pack.next() {
+    let mut reader = PackedReader::new(Encoding::Listpack, listpack)?;
+    let (_entries, _deleted) = (reader.expect_next()?, reader.expect_next()?);
+    let count = reader.expect_next()?.integer()?;
+    let fields = (0..count).map(|_| source.charge(0).and_then(|()| reader.expect_next()));
+    let fields = fields.collect::<Result<Vec<PackedElement<'_>>, Error>>()?;
+    let _end = reader.expect_next()?;
+    let (master_ms, master_sequence) = parts(master);
+    while let Some(flags) = reader.next() {
         let flags = flags?.integer()?;
-        let ms = master_ms.wrapping_add_signed(pack.expect()?.integer()?);
-        let number = master_number.wrapping_add_signed(pack.expect()?.integer()?);
+        let ms = master_ms.wrapping_add_signed(reader.expect_next()?.integer()?);
+        let sequence = master_sequence.wrapping_add_signed(reader.expect_next()?.integer()?);
         // An entry without fields also uses memory.
-        source.spend(0)?;
-        let mut words = Vec::new();
+        source.charge(0)?;
+        let mut fields_and_values = Vec::new();
         if flags & SAME_FIELDS != 0 {
             for field in &fields {
-                words.push(source.own(*field)?);
-                words.push(source.own(pack.expect()?)?);
+                fields_and_values.push(source.copy_element(*field)?);
+                fields_and_values.push(source.copy_element(reader.expect_next()?)?);
             }
         } else {
-            for _ in 0..pack.expect()?.integer()? {
-                words.push(source.own(pack.expect()?)?);
-                words.push(source.own(pack.expect()?)?);
+            for _ in 0..reader.expect_next()?.integer()? {
+                fields_and_values.push(source.copy_element(reader.expect_next()?)?);
+                fields_and_values.push(source.copy_element(reader.expect_next()?)?);
             }
         }
-        let _elements = pack.expect()?;
+        let _elements = reader.expect_next()?;
         if flags & DELETED == 0 {
-            entries.push(StreamEntry { id: id(ms, number), words });
+            entries.push(StreamEntry { id: id(ms, sequence), fields_and_values });
         }
     }
     Ok(())
 }
 
-fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group, Error> {
+fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<ConsumerGroup, Error> {
     let (name, last_id) = (source.string()?, take_id(source)?);
     let read = if version >= Version::Two { source.length()? } else { u64::MAX };
-    let mut pending = source.many(|source| {
+    let mut pending = source.sequence(|source| {
         let (id, delivered_ms) = (u128::from_be_bytes(source.array()?), u64::from_le_bytes(source.array()?));
-        source.spend(0)?;
-        Ok(Pending { id, consumer: usize::MAX, delivered_ms, count: source.length()? })
+        source.charge(0)?;
+        Ok(PendingEntry { id, consumer: usize::MAX, delivered_ms, count: source.length()? })
     })?;
     pending.sort_by_key(|pending| pending.id);
     let mut consumers = Vec::new();
     for consumer in 0..source.length()? {
         let (name, seen_ms) = (source.string()?, u64::from_le_bytes(source.array()?));
         let active_ms = if version >= Version::Three { i64::from_le_bytes(source.array()?) } else { -1 };
-        consumers.push(Consumer { name, seen_ms, active_ms: u64::try_from(active_ms).ok() });
+        consumers.push(StreamConsumer { name, seen_ms, active_ms: u64::try_from(active_ms).ok() });
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
-            let known = pending.binary_search_by_key(&id, |pending| pending.id).ok();
-            let known = known.and_then(|at| pending.get_mut(at));
-            let known = known.ok_or(Error::Malformed("a consumer's pending entry is missing from its group"))?;
-            known.consumer = usize::try_from(consumer).unwrap_or(usize::MAX);
+            let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
+            let found = found.and_then(|at| pending.get_mut(at));
+            let found =
+                found.ok_or(Error::Malformed("a consumer's pending entry is missing from its group"))?;
+            found.consumer = usize::try_from(consumer).unwrap_or(usize::MAX);
         }
     }
     if version >= Version::Five {
@@ -224,29 +225,35 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Group
         // them. They count as idle for long enough that others can claim them.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
-            let known = pending.binary_search_by_key(&id, |pending| pending.id).ok();
-            if let Some(known) = known.and_then(|at| pending.get_mut(at)) {
-                known.consumer = 0;
+            let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
+            if let Some(found) = found.and_then(|at| pending.get_mut(at)) {
+                found.consumer = 0;
             }
             if consumers.is_empty() {
-                consumers.push(Consumer { name: Vec::new(), seen_ms: 0, active_ms: None });
+                consumers.push(StreamConsumer { name: Vec::new(), seen_ms: 0, active_ms: None });
             }
         }
     }
     if pending.iter().any(|pending| pending.consumer == usize::MAX) {
         return Err(Error::Malformed("a group's pending entry has no consumer"));
     }
-    Ok(Group { name, last_id, read: Some(read).filter(|read| *read != u64::MAX), consumers, pending })
+    Ok(ConsumerGroup {
+        name,
+        last_id,
+        entries_read: Some(read).filter(|read| *read != u64::MAX),
+        consumers,
+        pending,
+    })
 }
 
 fn put_id(out: &mut Vec<u8>, id: u128) {
-    let (ms, number) = parts(id);
+    let (ms, sequence) = parts(id);
     encode::put_length(out, ms);
-    encode::put_length(out, number);
+    encode::put_length(out, sequence);
 }
 
 /// Appends `stream` in version two of the encoding, that of Redis 7.0.
-pub(crate) fn write(out: &mut Vec<u8>, stream: &Stream) {
+pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
     let nodes = nodes(&stream.entries);
     encode::put_length(out, nodes.len() as u64);
     for node in nodes {
@@ -258,7 +265,7 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &Stream) {
     put_id(out, stream.last_id);
     put_id(out, stream.entries.first().map_or(0, |first| first.id));
     put_id(out, stream.deleted_id);
-    encode::put_length(out, stream.added);
+    encode::put_length(out, stream.entries_added);
     encode::put_length(out, stream.groups.len() as u64);
     stream.groups.iter().for_each(|group| write_group(out, group));
 }
@@ -268,12 +275,12 @@ fn nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     let (mut nodes, mut rest) = (Vec::new(), entries);
     while !rest.is_empty() {
         let mut bytes = 0;
-        let is_within = |entry: &&StreamEntry| {
+        let fits_in_node = |entry: &&StreamEntry| {
             let fits = bytes < NODE_BYTES_MAX;
-            bytes += entry.words.iter().map(Vec::len).sum::<usize>();
+            bytes += entry.fields_and_values.iter().map(Vec::len).sum::<usize>();
             fits
         };
-        let count = rest.iter().take(NODE_ENTRIES_MAX).take_while(is_within).count();
+        let count = rest.iter().take(NODE_ENTRIES_MAX).take_while(fits_in_node).count();
         let (node, after) = rest.split_at(count);
         nodes.push(node);
         rest = after;
@@ -283,36 +290,37 @@ fn nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
 
 fn listpack(master: &StreamEntry, entries: &[StreamEntry]) -> Vec<u8> {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-    let fields = |entry: &StreamEntry| entry.words.len() / 2;
-    let mut pack = Builder::default();
-    pack.integer(count(entries.len()));
-    pack.integer(0);
-    pack.integer(count(fields(master)));
-    master.words.iter().step_by(2).for_each(|field| pack.string(field));
-    pack.integer(0);
-    let (master_ms, master_number) = parts(master.id);
+    let fields = |entry: &StreamEntry| entry.fields_and_values.len() / 2;
+    let mut builder = ListpackBuilder::default();
+    builder.integer(count(entries.len()));
+    builder.integer(0);
+    builder.integer(count(fields(master)));
+    master.fields_and_values.iter().step_by(2).for_each(|field| builder.string(field));
+    builder.integer(0);
+    let (master_ms, master_sequence) = parts(master.id);
     for entry in entries {
-        let is_same = master.words.iter().step_by(2).eq(entry.words.iter().step_by(2));
-        let (ms, number) = parts(entry.id);
-        pack.integer(if is_same { SAME_FIELDS } else { 0 });
-        pack.integer(ms.wrapping_sub(master_ms).cast_signed());
-        pack.integer(number.wrapping_sub(master_number).cast_signed());
-        if is_same {
-            entry.words.iter().skip(1).step_by(2).for_each(|value| pack.string(value));
-            pack.integer(count(fields(entry) + 3));
+        let has_same_fields =
+            master.fields_and_values.iter().step_by(2).eq(entry.fields_and_values.iter().step_by(2));
+        let (ms, sequence) = parts(entry.id);
+        builder.integer(if has_same_fields { SAME_FIELDS } else { 0 });
+        builder.integer(ms.wrapping_sub(master_ms).cast_signed());
+        builder.integer(sequence.wrapping_sub(master_sequence).cast_signed());
+        if has_same_fields {
+            entry.fields_and_values.iter().skip(1).step_by(2).for_each(|value| builder.string(value));
+            builder.integer(count(fields(entry) + 3));
         } else {
-            pack.integer(count(fields(entry)));
-            entry.words.iter().for_each(|word| pack.string(word));
-            pack.integer(count(entry.words.len() + 4));
+            builder.integer(count(fields(entry)));
+            entry.fields_and_values.iter().for_each(|item| builder.string(item));
+            builder.integer(count(entry.fields_and_values.len() + 4));
         }
     }
-    pack.finish()
+    builder.finish()
 }
 
-fn write_group(out: &mut Vec<u8>, group: &Group) {
+fn write_group(out: &mut Vec<u8>, group: &ConsumerGroup) {
     encode::put_string(out, &group.name);
     put_id(out, group.last_id);
-    encode::put_length(out, group.read.unwrap_or(u64::MAX));
+    encode::put_length(out, group.entries_read.unwrap_or(u64::MAX));
     encode::put_length(out, group.pending.len() as u64);
     for pending in &group.pending {
         out.extend_from_slice(&pending.id.to_be_bytes());

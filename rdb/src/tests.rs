@@ -14,16 +14,16 @@ const FILES: &[(&str, &[u8])] = &[
     ("redis-8.8", include_bytes!("../testdata/redis-8.8.rdb")),
     ("valkey-9.1", include_bytes!("../testdata/valkey-9.1.rdb")),
 ];
-const MEMORY: u64 = 1 << 20;
+const VALUE_BYTES_MAX: u64 = 1 << 20;
 
-fn entries(file: &[u8]) -> BTreeMap<Vec<u8>, Entry> {
-    let items = File::open(file, MEMORY).unwrap().map(Result::unwrap);
-    let entries = items.filter_map(|item| if let Item::Entry(entry) = item { Some(entry) } else { None });
+fn entries(file: &[u8]) -> BTreeMap<Vec<u8>, DumpEntry> {
+    let items = RdbReader::open(file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap);
+    let entries = items.filter_map(|item| if let FileItem::Entry(entry) = item { Some(entry) } else { None });
     entries.map(|entry| (entry.key.clone(), entry)).collect()
 }
 
-fn words<T: ToString>(words: impl IntoIterator<Item = T>) -> Vec<Vec<u8>> {
-    words.into_iter().map(|word| word.to_string().into_bytes()).collect()
+fn byte_strings<T: ToString>(byte_strings: impl IntoIterator<Item = T>) -> Vec<Vec<u8>> {
+    byte_strings.into_iter().map(|item| item.to_string().into_bytes()).collect()
 }
 
 fn pairs<A: ToString, B>(pairs: impl IntoIterator<Item = (A, B)>) -> Vec<(Vec<u8>, B)> {
@@ -36,7 +36,7 @@ fn expected() -> Vec<(&'static str, Value)> {
     let repeated: Vec<u8> = b"abc".repeat(1_000).into_iter().chain(0..=255).collect();
     let numbers = ["a", "0", "127", "-1", "4095", "-4096", "30000", "-8000000", "2000000000", "5000000000"];
     let long = [63, 64, 300].map(|length| "x".repeat(length));
-    let list = words(numbers).into_iter().chain(words(long)).collect();
+    let list = byte_strings(numbers).into_iter().chain(byte_strings(long)).collect();
     let elements = (0..2_000).map(|number| format!("element:{number}")).chain(["y".repeat(20_000)]);
     let members = || (0..20u8).map(|number| (format!("member:{number}"), f64::from(number) / 4.0));
     let fields = (0..20).map(|number| (format!("field:{number}"), number.to_string().into_bytes()));
@@ -52,12 +52,12 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("number:70000", text("70000")),
         ("number:5000000000", text("5000000000")),
         ("list:short", Value::List(list)),
-        ("list:long", Value::List(words(elements))),
-        ("set:short", Value::Set(words(["1", "a", "b"]))),
-        ("set:long", Value::Set(words((0..600).map(|number| format!("member:{number}"))))),
-        ("set:16", Value::Set(words([-30_000, 1]))),
-        ("set:32", Value::Set(words([-70_000, 1]))),
-        ("set:64", Value::Set(words([1, 5_000_000_000i64]))),
+        ("list:long", Value::List(byte_strings(elements))),
+        ("set:short", Value::Set(byte_strings(["1", "a", "b"]))),
+        ("set:long", Value::Set(byte_strings((0..600).map(|number| format!("member:{number}"))))),
+        ("set:16", Value::Set(byte_strings([-30_000, 1]))),
+        ("set:32", Value::Set(byte_strings([-70_000, 1]))),
+        ("set:64", Value::Set(byte_strings([1, 5_000_000_000i64]))),
         ("hash:short", Value::Hash(pairs([("1", b"2".to_vec()), ("a", b"b".to_vec())]))),
         ("hash:long", Value::Hash(pairs(fields))),
         ("zset:short", Value::SortedSet(pairs(scores))),
@@ -100,19 +100,19 @@ fn streams_are_read_with_their_groups() {
             panic!("{name}: no stream")
         };
         let id = |ms: u128, number: u128| ms << 64 | number;
-        let left: Vec<u128> = (0..250).filter(|number| *number != 2).collect();
-        let ids = left.iter().map(|number| id(1_000 + number / 2, *number));
+        let remaining: Vec<u128> = (0..250).filter(|number| *number != 2).collect();
+        let ids = remaining.iter().map(|number| id(1_000 + number / 2, *number));
         assert!(stream.entries.iter().map(|entry| entry.id).eq(ids), "{name}");
-        for (entry, number) in stream.entries.iter().zip(left) {
+        for (entry, number) in stream.entries.iter().zip(remaining) {
             let number = number.to_string();
             let is_third = number.parse::<u8>().unwrap() % 3 == 0;
             let expected = if is_third { vec!["other", &number, "more", "x"] } else { vec!["same", &number] };
-            assert_eq!(entry.words, words(expected), "{name}");
+            assert_eq!(entry.fields_and_values, byte_strings(expected), "{name}");
         }
         let is_old = *name == "redis-6.2";
         assert_eq!(stream.last_id, id(1_124, 249), "{name}");
         let (deleted, added) = if is_old { (0, 249) } else { (id(1_001, 2), 250) };
-        assert_eq!((stream.deleted_id, stream.added), (deleted, added), "{name}");
+        assert_eq!((stream.deleted_id, stream.entries_added), (deleted, added), "{name}");
         let [group] = &stream.groups[..] else { panic!("{name}: {:?}", stream.groups) };
         assert_eq!((&group.name[..], group.last_id), (&b"group"[..], id(1_002, 5)), "{name}");
         let consumers: Vec<&[u8]> = group.consumers.iter().map(|consumer| &consumer.name[..]).collect();
@@ -127,38 +127,40 @@ fn streams_are_read_with_their_groups() {
 }
 
 #[test]
-fn libraries_of_functions_are_read() {
+fn function_libraries_are_read() {
     for (name, file) in FILES {
-        let items = File::open(*file, MEMORY).unwrap().map(Result::unwrap);
+        let items = RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap);
         let libraries =
-            items.filter(|item| matches!(item, Item::Library(source) if source.starts_with(b"#!lua")));
+            items.filter(|item| matches!(item, FileItem::Library(source) if source.starts_with(b"#!lua")));
         assert_eq!(libraries.count(), usize::from(*name != "redis-6.2"), "{name}");
     }
 }
 
 #[test]
-fn a_file_is_written_as_it_was_read() {
+fn files_round_trip_through_the_writer() {
     for (name, file) in FILES {
-        let mut writer = Writer::new(Vec::new()).unwrap();
-        let items: Vec<Item> = File::open(*file, MEMORY).unwrap().map(Result::unwrap).collect();
+        let mut writer = RdbWriter::new(Vec::new()).unwrap();
+        let items: Vec<FileItem> =
+            RdbReader::open(*file, VALUE_BYTES_MAX).unwrap().map(Result::unwrap).collect();
         for item in &items {
             match item {
-                Item::Library(source) => writer.library(source).unwrap(),
-                Item::Entry(entry) => {
+                FileItem::Library(source) => writer.library(source).unwrap(),
+                FileItem::Entry(entry) => {
                     let payload = dump(entry.value.as_ref().unwrap());
                     writer.entry(entry.db, &entry.key, entry.expiry_ms, &payload).unwrap();
                 }
             }
         }
         let written = writer.finish().unwrap();
-        let again = File::open(&written[..], MEMORY).unwrap().map(Result::unwrap).map(without_activity);
-        assert!(again.eq(items.into_iter().map(without_activity)), "{name}");
+        let reread =
+            RdbReader::open(&written[..], VALUE_BYTES_MAX).unwrap().map(Result::unwrap).map(without_activity);
+        assert!(reread.eq(items.into_iter().map(without_activity)), "{name}");
     }
 }
 
 /// Clears the consumers' active times, which the encoder does not write.
-fn without_activity(mut item: Item) -> Item {
-    if let Item::Entry(Entry { value: Ok(Value::Stream(stream)), .. }) = &mut item {
+fn without_activity(mut item: FileItem) -> FileItem {
+    if let FileItem::Entry(DumpEntry { value: Ok(Value::Stream(stream)), .. }) = &mut item {
         let consumers = stream.groups.iter_mut().flat_map(|group| &mut group.consumers);
         consumers.for_each(|consumer| consumer.active_ms = None);
     }
@@ -166,34 +168,37 @@ fn without_activity(mut item: Item) -> Item {
 }
 
 #[test]
-fn what_follows_a_file_is_left() {
-    let both = [FILES[0].1, b"more"].concat();
-    let mut file = File::open(&both[..], MEMORY).unwrap();
+fn bytes_after_the_end_of_a_file_stay_unread() {
+    let input = [FILES[0].1, b"more"].concat();
+    let mut file = RdbReader::open(&input[..], VALUE_BYTES_MAX).unwrap();
     assert!(file.by_ref().all(|item| item.is_ok()));
     assert_eq!(file.into_input(), b"more");
 }
 
 #[test]
-fn damaged_files_are_refused() {
-    let fails =
-        |file: &[u8]| File::open(file, MEMORY).and_then(|file| file.collect::<Result<Vec<Item>, _>>()).err();
+fn corrupt_files_are_rejected() {
+    let error_of = |file: &[u8]| {
+        RdbReader::open(file, VALUE_BYTES_MAX)
+            .and_then(|file| file.collect::<Result<Vec<FileItem>, _>>())
+            .err()
+    };
     let (_, file) = FILES[2];
     for end in (0..file.len()).step_by(61) {
-        assert!(matches!(fails(&file[..end]), Some(Error::Truncated)), "{end}");
+        assert!(matches!(error_of(&file[..end]), Some(Error::Truncated)), "{end}");
     }
     let mut flipped = file.to_vec();
-    let text = file.windows(4).position(|word| word == b"text").unwrap();
+    let text = file.windows(4).position(|item| item == b"text").unwrap();
     flipped[text] ^= 1;
-    assert!(matches!(fails(&flipped), Some(Error::Checksum)));
-    assert!(matches!(fails(b"SQLite format 3"), Some(Error::NoDump)));
+    assert!(matches!(error_of(&flipped), Some(Error::Checksum)));
+    assert!(matches!(error_of(b"SQLite format 3"), Some(Error::NotRdb)));
 }
 
 #[test]
-fn what_has_no_counterpart_is_named_and_passed_over() {
+fn unsupported_values_are_reported_and_skipped() {
     // The ID of "ReJSON-RL", version 3.
     let letters = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    let place = |letter: &u8| letters.iter().position(|known| known == letter).unwrap() as u64;
-    let id = b"ReJSON-RL".iter().fold(0, |id, letter| id << 6 | place(letter)) << 10 | 3;
+    let position = |letter: &u8| letters.iter().position(|candidate| candidate == letter).unwrap() as u64;
+    let id = b"ReJSON-RL".iter().fold(0, |id, letter| id << 6 | position(letter)) << 10 | 3;
     let mut file = b"REDIS0012\x07\x01a\x81".to_vec();
     file.extend_from_slice(&id.to_be_bytes());
     file.extend_from_slice(b"\x05\x03{}!\x02\x05\x04\0\0\0\0\0\0\0\0\x00");
@@ -202,16 +207,13 @@ fn what_has_no_counterpart_is_named_and_passed_over() {
         b"\x18\x01b\0\0\0\0\0\0\0\0\x01\x07\x01f\x01v\x18\x01c\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v",
     );
     file.extend_from_slice(b"\xff\0\0\0\0\0\0\0\0");
-    let values = File::open(&file[..], MEMORY).unwrap().map(|item| match item.unwrap() {
-        Item::Entry(entry) => entry.value.map_err(|what| what.to_string()),
-        Item::Library(_) => panic!("unexpected library"),
+    let values = RdbReader::open(&file[..], VALUE_BYTES_MAX).unwrap().map(|item| match item.unwrap() {
+        FileItem::Entry(entry) => entry.value.map_err(|unsupported| unsupported.to_string()),
+        FileItem::Library(_) => panic!("unexpected library"),
     });
     let hash = Value::Hash(vec![(b"f".to_vec(), b"v".to_vec())]);
-    let expected = [
-        Err("a value of the module ReJSON-RL".into()),
-        Err("a hash with per-field expiry".into()),
-        Ok(hash),
-    ];
+    let expected =
+        [Err("a value of the module ReJSON-RL".into()), Err("a hash with per-field expiry".into()), Ok(hash)];
     assert!(values.eq(expected));
 }
 
@@ -224,24 +226,24 @@ fn no_value_takes_more_memory_than_allowed() {
     for content in
         [&b"\x00\xc3\x05\x80\x0c\x80\x00\x00\x00a\xff\xff\x00"[..], b"\x00\x80\x0c\x80\x00\x00", &many]
     {
-        let sealed = seal(content);
+        let payload = with_footer(content);
         assert!(
-            matches!(restore(&sealed, MEMORY), Err(Error::TooLarge { .. })),
+            matches!(restore(&payload, VALUE_BYTES_MAX), Err(Error::TooLarge { .. })),
             "{:?}",
-            restore(&sealed, MEMORY)
+            restore(&payload, VALUE_BYTES_MAX)
         );
     }
     assert!(matches!(
-        restore(&seal(b"\x01\x81\xff\xff\xff\xff\xff\xff\xff\xff"), MEMORY),
+        restore(&with_footer(b"\x01\x81\xff\xff\xff\xff\xff\xff\xff\xff"), VALUE_BYTES_MAX),
         Err(Error::Truncated)
     ));
 }
 
 /// `content` with a version and a checksum.
-fn seal(content: &[u8]) -> Vec<u8> {
+fn with_footer(content: &[u8]) -> Vec<u8> {
     let mut payload = [content, &11u16.to_le_bytes()].concat();
-    let sum = source::CHECKSUM.checksum(&payload);
-    payload.extend_from_slice(&sum.to_le_bytes());
+    let checksum = source::CHECKSUM.checksum(&payload);
+    payload.extend_from_slice(&checksum.to_le_bytes());
     payload
 }
 
@@ -249,19 +251,19 @@ fn seal(content: &[u8]) -> Vec<u8> {
 fn payloads_are_checked() {
     // Redis 5's `DUMP` payload for the string "10".
     let payload = b"\x00\xc0\n\t\x00\xbem\x06\x89Z(\x00\n";
-    assert_eq!(restore(payload, MEMORY).unwrap(), Value::String(b"10".to_vec()));
+    assert_eq!(restore(payload, VALUE_BYTES_MAX).unwrap(), Value::String(b"10".to_vec()));
     for end in 0..payload.len() {
-        assert!(matches!(restore(&payload[..end], MEMORY), Err(Error::Checksum)), "{end}");
+        assert!(matches!(restore(&payload[..end], VALUE_BYTES_MAX), Err(Error::Checksum)), "{end}");
     }
-    assert!(matches!(restore(&seal(b"\x00\x01ab"), MEMORY), Err(Error::Malformed(_))));
-    assert!(matches!(restore(&seal(b"\x63\x01a"), MEMORY), Err(Error::UnknownType(0x63))));
+    assert!(matches!(restore(&with_footer(b"\x00\x01ab"), VALUE_BYTES_MAX), Err(Error::Malformed(_))));
+    assert!(matches!(restore(&with_footer(b"\x63\x01a"), VALUE_BYTES_MAX), Err(Error::UnknownType(0x63))));
 }
 
 fn string() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![8 => prop::collection::vec(any::<u8>(), 0..9), 1 => (0usize..20_000).prop_map(|length| vec![1; length])]
 }
 
-fn stream() -> impl Strategy<Value = Stream> {
+fn stream() -> impl Strategy<Value = StreamValue> {
     let field = prop_oneof![Just(b"f".to_vec()), string()];
     let fields = prop::collection::vec((field, string()), 1..4);
     let entries = prop::collection::btree_map(any::<u128>(), fields, 0..250);
@@ -269,23 +271,36 @@ fn stream() -> impl Strategy<Value = Stream> {
     let group = (string(), any::<u128>(), 0u64..9, pending);
     (entries, any::<u128>(), any::<u64>(), prop::collection::vec(group, 0..3)).prop_map(
         |(entries, last_id, added, groups)| {
-            let words = |fields: Vec<(Vec<u8>, Vec<u8>)>| {
+            let flatten = |fields: Vec<(Vec<u8>, Vec<u8>)>| {
                 fields.into_iter().flat_map(|(field, value)| [field, value]).collect()
             };
-            let entries =
-                entries.into_iter().map(|(id, fields)| StreamEntry { id, words: words(fields) }).collect();
-            let groups = groups.into_iter().map(|(name, last_id, read, pending)| {
-                let consumer = |name: &[u8]| Consumer { name: name.to_vec(), seen_ms: read, active_ms: None };
-                let pending = pending.into_iter().map(|(id, (consumer, delivered_ms, count))| Pending {
-                    id,
-                    consumer,
-                    delivered_ms,
-                    count,
+            let entries = entries
+                .into_iter()
+                .map(|(id, fields)| StreamEntry { id, fields_and_values: flatten(fields) })
+                .collect();
+            let groups =
+                groups.into_iter().map(|(name, last_id, read, pending)| {
+                    let consumer =
+                        |name: &[u8]| StreamConsumer { name: name.to_vec(), seen_ms: read, active_ms: None };
+                    let pending = pending.into_iter().map(|(id, (consumer, delivered_ms, count))| {
+                        PendingEntry { id, consumer, delivered_ms, count }
+                    });
+                    let consumers = vec![consumer(b"a"), consumer(b"b")];
+                    ConsumerGroup {
+                        name,
+                        last_id,
+                        entries_read: read.checked_sub(1),
+                        consumers,
+                        pending: pending.collect(),
+                    }
                 });
-                let consumers = vec![consumer(b"a"), consumer(b"b")];
-                Group { name, last_id, read: read.checked_sub(1), consumers, pending: pending.collect() }
-            });
-            Stream { entries, last_id, deleted_id: last_id / 2, added, groups: groups.collect() }
+            StreamValue {
+                entries,
+                last_id,
+                deleted_id: last_id / 2,
+                entries_added: added,
+                groups: groups.collect(),
+            }
         },
     )
 }
@@ -305,39 +320,39 @@ fn value() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn what_is_dumped_is_restored(value in value()) {
+    fn values_round_trip_through_dump_and_restore(value in value()) {
         prop_assert_eq!(restore(&dump(&value), 1 << 30).unwrap(), value);
     }
 
     #[test]
-    fn damage_never_makes_it_panic(
+    fn corrupt_input_never_causes_a_panic(
         file in 0..FILES.len(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..9),
     ) {
         let mut bytes = FILES[file].1.to_vec();
-        for (place, byte) in &changes {
-            let place = place.index(bytes.len());
-            bytes[place] = *byte;
+        for (position, byte) in &changes {
+            let position = position.index(bytes.len());
+            bytes[position] = *byte;
         }
-        if let Ok(file) = File::open(&bytes[..], MEMORY) {
+        if let Ok(file) = RdbReader::open(&bytes[..], VALUE_BYTES_MAX) {
             file.for_each(drop);
         }
         // A few keys hold most of a file's bytes, and the first error ends the file, so also corrupt each
         // value separately.
-        for item in File::open(FILES[file].1, MEMORY).unwrap() {
-            let Item::Entry(Entry { value: Ok(value), .. }) = item.unwrap() else { continue };
+        for item in RdbReader::open(FILES[file].1, VALUE_BYTES_MAX).unwrap() {
+            let FileItem::Entry(DumpEntry { value: Ok(value), .. }) = item.unwrap() else { continue };
             let mut content = dump(&value);
             content.truncate(content.len() - 10);
-            for (place, byte) in &changes {
-                let place = place.index(content.len());
-                content[place] = *byte;
+            for (position, byte) in &changes {
+                let position = position.index(content.len());
+                content[position] = *byte;
             }
-            let _ = restore(&seal(&content), MEMORY);
+            let _ = restore(&with_footer(&content), VALUE_BYTES_MAX);
         }
     }
 
     #[test]
-    fn any_bytes_are_refused_or_taken(code in 0u8..30, content: Vec<u8>) {
-        let _ = restore(&seal(&[&[code][..], &content].concat()), MEMORY);
+    fn arbitrary_payloads_never_cause_a_panic(code in 0u8..30, content: Vec<u8>) {
+        let _ = restore(&with_footer(&[&[code][..], &content].concat()), VALUE_BYTES_MAX);
     }
 }

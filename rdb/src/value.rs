@@ -2,12 +2,12 @@
 
 use std::io::Read;
 
-use crate::packed::{Form, Pack, Packed, score};
+use crate::packed::{Encoding, PackedElement, PackedReader, score};
 use crate::source::Source;
 use crate::stream::{self, Version};
 use crate::{Error, Unsupported, Value};
 
-const DAMAGED: Error = Error::Malformed("invalid quicklist node");
+const CORRUPT: Error = Error::Malformed("invalid quicklist node");
 
 /// The server that wrote the input. Redis and Valkey use the same type codes for different newer types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,33 +25,33 @@ pub(crate) fn read<R: Read>(
     source.begin_value();
     Ok(Ok(match code {
         0 => Value::String(source.string()?),
-        1 => Value::List(source.many(Source::string)?),
-        2 => Value::Set(source.many(Source::string)?),
-        3 => Value::SortedSet(source.many(|source| Ok((source.string()?, text_score(source)?)))?),
-        4 => Value::Hash(source.many(|source| Ok((source.string()?, source.string()?)))?),
-        5 => Value::SortedSet(source.many(|source| Ok((source.string()?, binary_score(source)?)))?),
+        1 => Value::List(source.sequence(Source::string)?),
+        2 => Value::Set(source.sequence(Source::string)?),
+        3 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, text_score(source)?)))?),
+        4 => Value::Hash(source.sequence(|source| Ok((source.string()?, source.string()?)))?),
+        5 => Value::SortedSet(source.sequence(|source| Ok((source.string()?, binary_score(source)?)))?),
         7 => return module(source).map(|module| Err(Unsupported(format!("a value of the module {module}")))),
-        9 => hash(source, Form::Zipmap)?,
-        10 => Value::List(elements(source, Form::Ziplist)?),
-        11 => Value::Set(elements(source, Form::Integers(0))?),
-        12 => sorted_set(source, Form::Ziplist)?,
-        13 => hash(source, Form::Ziplist)?,
-        14 => Value::List(flat(source.many(|source| elements(source, Form::Ziplist))?)),
+        9 => hash(source, Encoding::Zipmap)?,
+        10 => Value::List(elements(source, Encoding::Ziplist)?),
+        11 => Value::Set(elements(source, Encoding::Intset(0))?),
+        12 => sorted_set(source, Encoding::Ziplist)?,
+        13 => hash(source, Encoding::Ziplist)?,
+        14 => Value::List(flatten(source.sequence(|source| elements(source, Encoding::Ziplist))?)),
         15 => Value::Stream(stream::read(source, Version::One)?),
-        16 => hash(source, Form::Listpack)?,
-        17 => sorted_set(source, Form::Listpack)?,
-        18 => Value::List(flat(source.many(node)?)),
+        16 => hash(source, Encoding::Listpack)?,
+        17 => sorted_set(source, Encoding::Listpack)?,
+        18 => Value::List(flatten(source.sequence(quicklist_node)?)),
         19 => Value::Stream(stream::read(source, Version::Two)?),
-        20 => Value::Set(elements(source, Form::Listpack)?),
+        20 => Value::Set(elements(source, Encoding::Listpack)?),
         21 => Value::Stream(stream::read(source, Version::Three)?),
         22 if dialect == Dialect::Valkey => {
-            let fields = source.many(|source| {
+            let fields = source.sequence(|source| {
                 let (field, value) = (source.string()?, source.string()?);
                 Ok((field, value, i64::from_le_bytes(source.array()?) != -1))
             })?;
             return Ok(without_expiry(fields));
         }
-        24 | 25 if dialect == Dialect::Redis => return expiring(source, code).map(without_expiry),
+        24 | 25 if dialect == Dialect::Redis => return expiring_fields(source, code).map(without_expiry),
         26 if dialect == Dialect::Redis => Value::Stream(stream::read(source, Version::Four)?),
         27 if dialect == Dialect::Redis => Value::Stream(stream::read(source, Version::Five)?),
         _ => return Err(Error::UnknownType(code)),
@@ -76,64 +76,64 @@ fn binary_score<R: Read>(source: &mut Source<R>) -> Result<f64, Error> {
     if number.is_nan() { Err(Error::Malformed("a sorted set score is not a number")) } else { Ok(number) }
 }
 
-fn elements<R: Read>(source: &mut Source<R>, form: Form) -> Result<Vec<Vec<u8>>, Error> {
+fn elements<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Vec<Vec<u8>>, Error> {
     let packed = source.string()?;
-    Pack::new(form, &packed)?.map(|element| source.own(element?)).collect()
+    PackedReader::new(encoding, &packed)?.map(|element| source.copy_element(element?)).collect()
 }
 
 /// Reads a quicklist node: a single plain element, or a listpack.
-fn node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
+fn quicklist_node<R: Read>(source: &mut Source<R>) -> Result<Vec<Vec<u8>>, Error> {
     match source.length()? {
         1 => Ok(vec![source.string()?]),
-        2 => elements(source, Form::Listpack),
-        _ => Err(DAMAGED),
+        2 => elements(source, Encoding::Listpack),
+        _ => Err(CORRUPT),
     }
 }
 
 /// Concatenates the elements of all quicklist nodes.
-fn flat(parts: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
+fn flatten(parts: Vec<Vec<Vec<u8>>>) -> Vec<Vec<u8>> {
     parts.into_iter().flatten().collect()
 }
 
 /// Reads a packed collection as pairs, converting the second element of each with `convert`.
 fn pairs<R: Read, T>(
     source: &mut Source<R>,
-    form: Form,
-    make: impl Fn(&mut Source<R>, Packed<'_>) -> Result<T, Error>,
+    encoding: Encoding,
+    convert: impl Fn(&mut Source<R>, PackedElement<'_>) -> Result<T, Error>,
 ) -> Result<Vec<(Vec<u8>, T)>, Error> {
     let packed = source.string()?;
-    let (mut pack, mut pairs) = (Pack::new(form, &packed)?, Vec::new());
-    while let Some(first) = pack.next() {
-        pairs.push((source.own(first?)?, make(source, pack.expect()?)?));
+    let (mut reader, mut pairs) = (PackedReader::new(encoding, &packed)?, Vec::new());
+    while let Some(first) = reader.next() {
+        pairs.push((source.copy_element(first?)?, convert(source, reader.expect_next()?)?));
     }
     Ok(pairs)
 }
 
-fn hash<R: Read>(source: &mut Source<R>, form: Form) -> Result<Value, Error> {
-    pairs(source, form, Source::own).map(Value::Hash)
+fn hash<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Value, Error> {
+    pairs(source, encoding, Source::copy_element).map(Value::Hash)
 }
 
-fn sorted_set<R: Read>(source: &mut Source<R>, form: Form) -> Result<Value, Error> {
-    pairs(source, form, |_, packed| packed.score()).map(Value::SortedSet)
+fn sorted_set<R: Read>(source: &mut Source<R>, encoding: Encoding) -> Result<Value, Error> {
+    pairs(source, encoding, |_, packed| packed.score()).map(Value::SortedSet)
 }
 
 /// A field, its value, and whether it expires.
 type ExpiringField = (Vec<u8>, Vec<u8>, bool);
 
 /// Reads a Redis 7.4 hash, which may have per-field expiry.
-fn expiring<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<ExpiringField>, Error> {
-    let _soonest: [u8; 8] = source.array()?;
+fn expiring_fields<R: Read>(source: &mut Source<R>, code: u8) -> Result<Vec<ExpiringField>, Error> {
+    let _earliest_expiry: [u8; 8] = source.array()?;
     if code == 24 {
-        return source.many(|source| {
+        return source.sequence(|source| {
             let expires = source.length()? != 0;
             Ok((source.string()?, source.string()?, expires))
         });
     }
     let packed = source.string()?;
-    let (mut pack, mut fields) = (Pack::new(Form::Listpack, &packed)?, Vec::new());
-    while let Some(field) = pack.next() {
-        let (field, value) = (source.own(field?)?, source.own(pack.expect()?)?);
-        fields.push((field, value, pack.expect()?.integer()? != 0));
+    let (mut reader, mut fields) = (PackedReader::new(Encoding::Listpack, &packed)?, Vec::new());
+    while let Some(field) = reader.next() {
+        let (field, value) = (source.copy_element(field?)?, source.copy_element(reader.expect_next()?)?);
+        fields.push((field, value, reader.expect_next()?.integer()? != 0));
     }
     Ok(fields)
 }
@@ -150,8 +150,9 @@ pub(crate) fn module<R: Read>(source: &mut Source<R>) -> Result<String, Error> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // The module ID is nine 6-bit characters and a 10-bit version.
     let id = source.length()?;
-    let letter = |place: u32| {
-        let letter = usize::try_from(id >> (10 + 6 * place) & 0x3f).ok().and_then(|index| LETTERS.get(index));
+    let letter = |position: u32| {
+        let letter =
+            usize::try_from(id >> (10 + 6 * position) & 0x3f).ok().and_then(|index| LETTERS.get(index));
         char::from(letter.copied().unwrap_or(b'?'))
     };
     loop {

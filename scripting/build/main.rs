@@ -44,7 +44,7 @@ fn find_sources(probe: &Path) -> Result<PathBuf> {
         if path.to_string_lossy().ends_with("lapi.d") {
             // A rule for make, in which a backslash escapes a space.
             let rule = fs::read_to_string(path)?.replace("\\ ", "\0");
-            if let Some(directory) = rule.split_whitespace().find_map(|word| word.strip_suffix("/lapi.c")) {
+            if let Some(directory) = rule.split_whitespace().find_map(|token| token.strip_suffix("/lapi.c")) {
                 return Ok(directory.replace('\0', " ").into());
             }
         }

@@ -5,14 +5,14 @@
 use std::time::Instant;
 
 use gyre_protocol::{MemoryBudget, Reply};
-use gyre_scripting::{Call, Code, Input, Interpreter, Source, Step};
+use gyre_scripting::{Interpreter, ScriptCall, ScriptCode, ScriptInput, ScriptSource, ScriptStep};
 
 const RUNS: u32 = 200_000;
 
 fn main() {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut interpreter = Interpreter::new("7.4.0", &MemoryBudget::new(640 << 20)).unwrap();
-    println!("{:>8.1} us  creating an interpreter", began.elapsed().as_secs_f64() * 1e6);
+    println!("{:>8.1} us  creating an interpreter", started.elapsed().as_secs_f64() * 1e6);
     for (name, text) in [
         ("no commands", "return 1"),
         ("one command", "return redis.call('incr', KEYS[1])"),
@@ -25,29 +25,30 @@ fn main() {
         ("JSON", "return cjson.encode({a = 1, b = {1, 2, 3}, c = 'text'})"),
         ("a pattern", "return ('key:1234'):match('(%d+)')"),
     ] {
-        let source = Source::new(text.as_bytes());
-        let began = Instant::now();
+        let source = ScriptSource::new(text.as_bytes());
+        let started = Instant::now();
         for _ in 0..RUNS {
-            let mut call = Call::new(Code::Script(source.clone()));
+            let mut call = ScriptCall::new(ScriptCode::Script(source.clone()));
             call.keys = vec![b"counter".to_vec()];
             call.arguments = vec![b"60".to_vec()];
             let mut running = interpreter.begin(call);
-            let mut input = Input::GoOn;
+            let mut input = ScriptInput::Continue;
             interpreter = loop {
                 match running.resume(input) {
-                    Step::Call(_) => input = Input::Reply(Reply::Integer(1)),
-                    Step::Pause => input = Input::GoOn,
-                    Step::Done(ended) => break ended.interpreter.unwrap(),
+                    ScriptStep::Command(_) => input = ScriptInput::Reply(Reply::Integer(1)),
+                    ScriptStep::Pause => input = ScriptInput::Continue,
+                    ScriptStep::Done(output) => break output.interpreter.unwrap(),
                 }
             };
         }
-        println!("{:>8.2} us  {name}", began.elapsed().as_secs_f64() * 1e6 / f64::from(RUNS));
+        println!("{:>8.2} us  {name}", started.elapsed().as_secs_f64() * 1e6 / f64::from(RUNS));
     }
-    let mut running =
-        interpreter.begin(Call::new(Code::Script(Source::new(*b"local n = 0 while true do n = n + 1 end"))));
-    let began = Instant::now();
+    let mut running = interpreter.begin(ScriptCall::new(ScriptCode::Script(ScriptSource::new(
+        *b"local n = 0 while true do n = n + 1 end",
+    ))));
+    let started = Instant::now();
     for _ in 0..100 {
-        running.resume(Input::GoOn);
+        running.resume(ScriptInput::Continue);
     }
-    println!("{:>8.1} us  between pauses of an endless loop", began.elapsed().as_secs_f64() * 1e4);
+    println!("{:>8.1} us  between pauses of an endless loop", started.elapsed().as_secs_f64() * 1e4);
 }

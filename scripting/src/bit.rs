@@ -2,32 +2,32 @@
 
 use mlua::{Lua, Table, Value};
 
-use crate::native::{Arguments, Failure, add};
+use crate::native::{Arguments, NativeError, register};
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    add(lua, &table, "tobit", |given| bits(given, 1).map(signed))?;
-    add(lua, &table, "bnot", |given| bits(given, 1).map(|value| signed(!value)))?;
-    add(lua, &table, "band", |given| fold(given, |one, other| one & other))?;
-    add(lua, &table, "bor", |given| fold(given, |one, other| one | other))?;
-    add(lua, &table, "bxor", |given| fold(given, |one, other| one ^ other))?;
-    add(lua, &table, "lshift", |given| shift(given, |value, by| value << by))?;
-    add(lua, &table, "rshift", |given| shift(given, |value, by| value >> by))?;
-    add(lua, &table, "arshift", |given| {
-        shift(given, |value, by| (value.cast_signed() >> by).cast_unsigned())
+    register(lua, &table, "tobit", |args| bits(args, 1).map(signed))?;
+    register(lua, &table, "bnot", |args| bits(args, 1).map(|value| signed(!value)))?;
+    register(lua, &table, "band", |args| fold(args, |one, other| one & other))?;
+    register(lua, &table, "bor", |args| fold(args, |one, other| one | other))?;
+    register(lua, &table, "bxor", |args| fold(args, |one, other| one ^ other))?;
+    register(lua, &table, "lshift", |args| shift(args, |value, count| value << count))?;
+    register(lua, &table, "rshift", |args| shift(args, |value, count| value >> count))?;
+    register(lua, &table, "arshift", |args| {
+        shift(args, |value, count| (value.cast_signed() >> count).cast_unsigned())
     })?;
-    add(lua, &table, "rol", |given| shift(given, u32::rotate_left))?;
-    add(lua, &table, "ror", |given| shift(given, u32::rotate_right))?;
-    add(lua, &table, "bswap", |given| bits(given, 1).map(|value| signed(value.swap_bytes())))?;
-    add(lua, &table, "tohex", to_hex)?;
+    register(lua, &table, "rol", |args| shift(args, u32::rotate_left))?;
+    register(lua, &table, "ror", |args| shift(args, u32::rotate_right))?;
+    register(lua, &table, "bswap", |args| bits(args, 1).map(|value| signed(value.swap_bytes())))?;
+    register(lua, &table, "tohex", to_hex)?;
     Ok(table)
 }
 
 /// The lowest 32 bits of an argument, rounded to an integer. Adding 2^52 + 2^51 moves those bits to the low
 /// end of the mantissa.
-fn bits(given: &Arguments<'_>, position: usize) -> Result<u32, Failure> {
-    const SHIFTER: f64 = 6_755_399_441_055_744.0;
-    let bits = (given.number(position)? + SHIFTER).to_bits();
+fn bits(args: &Arguments<'_>, position: usize) -> Result<u32, NativeError> {
+    const ROUNDING_BIAS: f64 = 6_755_399_441_055_744.0;
+    let bits = (args.number(position)? + ROUNDING_BIAS).to_bits();
     Ok(u32::try_from(bits & 0xffff_ffff).unwrap_or_default())
 }
 
@@ -35,18 +35,20 @@ fn signed(value: u32) -> Value {
     Value::Integer(i64::from(value.cast_signed()))
 }
 
-fn fold(given: &Arguments<'_>, with: fn(u32, u32) -> u32) -> Result<Value, Failure> {
-    let first = bits(given, 1)?;
-    (2..=given.len()).try_fold(first, |value, position| Ok(with(value, bits(given, position)?))).map(signed)
+fn fold(args: &Arguments<'_>, operation: fn(u32, u32) -> u32) -> Result<Value, NativeError> {
+    let first = bits(args, 1)?;
+    (2..=args.len())
+        .try_fold(first, |value, position| Ok(operation(value, bits(args, position)?)))
+        .map(signed)
 }
 
-fn shift(given: &Arguments<'_>, with: fn(u32, u32) -> u32) -> Result<Value, Failure> {
-    Ok(signed(with(bits(given, 1)?, bits(given, 2)? & 31)))
+fn shift(args: &Arguments<'_>, operation: fn(u32, u32) -> u32) -> Result<Value, NativeError> {
+    Ok(signed(operation(bits(args, 1)?, bits(args, 2)? & 31)))
 }
 
-fn to_hex(given: &Arguments<'_>) -> Result<String, Failure> {
-    let value = bits(given, 1)?;
-    let digits = if given.len() < 2 { 8 } else { bits(given, 2)?.cast_signed() };
+fn to_hex(args: &Arguments<'_>) -> Result<String, NativeError> {
+    let value = bits(args, 1)?;
+    let digits = if args.len() < 2 { 8 } else { bits(args, 2)?.cast_signed() };
     let count = usize::try_from(digits.unsigned_abs().min(8)).unwrap_or(8);
     let text = if digits < 0 { format!("{value:08X}") } else { format!("{value:08x}") };
     Ok(text.get(8 - count..).unwrap_or_default().to_string())

@@ -3,53 +3,58 @@
 use gyre_protocol::{Reply, Resp};
 use mlua::{Table, Value};
 
-use crate::memory::Lease;
+use crate::memory::BufferReservation;
 use crate::meter::Work;
-use crate::native::{Failure, MESSAGE_BYTES_MAX, lossy};
+use crate::native::{MESSAGE_BYTES_MAX, NativeError, lossy};
 use crate::number;
-use crate::to_lua::Names;
+use crate::to_lua::FieldNames;
 
 /// Maximum nesting depth of a reply. Redis is limited by Lua's stack instead, and returns the same error at
 /// its limit.
-const LEVELS_MAX: usize = 1000;
+const DEPTH_MAX: usize = 1000;
 /// Maximum total number of items in a reply. A small table can expand to a huge reply by referencing itself
 /// or another table many times.
 const ITEMS_MAX: usize = 4 << 20;
 
-struct Builder<'a> {
-    names: &'a Names,
+struct ReplyBuilder<'a> {
+    names: &'a FieldNames,
     resp: Resp,
-    levels: usize,
+    depth: usize,
     items: usize,
-    lease: &'a mut Lease,
+    reservation: &'a mut BufferReservation,
     work: Work,
 }
 
-impl Names {
+impl FieldNames {
     /// Converts `value` to a reply in the RESP version that the script has selected. The reply's memory is
     /// charged to `reservation`.
-    pub(crate) fn reply(&self, value: Value, resp: Resp, lease: &mut Lease) -> Result<Reply, Failure> {
-        Builder { names: self, resp, levels: 0, items: 0, lease, work: Work::new() }.reply(value)
+    pub(crate) fn reply(
+        &self,
+        value: Value,
+        resp: Resp,
+        reservation: &mut BufferReservation,
+    ) -> Result<Reply, NativeError> {
+        ReplyBuilder { names: self, resp, depth: 0, items: 0, reservation, work: Work::new() }.reply(value)
     }
 }
 
-impl Builder<'_> {
-    fn reply(&mut self, value: Value) -> Result<Reply, Failure> {
+impl ReplyBuilder<'_> {
+    fn reply(&mut self, value: Value) -> Result<Reply, NativeError> {
         self.items += 1;
-        self.work.add(20)?;
+        self.work.charge_checked(20)?;
         if self.items > ITEMS_MAX {
-            return Err(Failure::new("the reply of the script is too large"));
+            return Err(NativeError::new("the reply of the script is too large"));
         }
         match value {
-            Value::String(text) => Ok(Reply::Bulk(self.lease.copy(&text.as_bytes())?)),
+            Value::String(text) => Ok(Reply::Bulk(self.reservation.copy(&text.as_bytes())?)),
             Value::Boolean(value) if self.resp == Resp::Three => Ok(Reply::Boolean(value)),
             Value::Boolean(true) => Ok(Reply::Integer(1)),
             Value::Integer(number) => Ok(Reply::Integer(number)),
             Value::Number(number) => Ok(Reply::Integer(number::to_integer(number))),
-            Value::Table(table) if self.levels < LEVELS_MAX => {
-                self.levels += 1;
+            Value::Table(table) if self.depth < DEPTH_MAX => {
+                self.depth += 1;
                 let reply = self.table(&table);
-                self.levels -= 1;
+                self.depth -= 1;
                 reply
             }
             Value::Table(_) => Ok(Reply::error("ERR reached lua stack limit")),
@@ -57,7 +62,7 @@ impl Builder<'_> {
         }
     }
 
-    fn table(&mut self, table: &Table) -> Result<Reply, Failure> {
+    fn table(&mut self, table: &Table) -> Result<Reply, NativeError> {
         let names = self.names;
         if let Value::String(text) = table.raw_get(&names.err)? {
             return Ok(Reply::error(self.message(&text.as_bytes())?));
@@ -79,14 +84,14 @@ impl Builder<'_> {
             && let Value::String(text) = verbatim.raw_get(&names.string)?
         {
             let mut letters = [b' '; 3];
-            letters.iter_mut().zip(&*format.as_bytes()).for_each(|(letter, given)| *letter = *given);
-            return Ok(Reply::Verbatim { format: letters, text: self.lease.copy(&text.as_bytes())? });
+            letters.iter_mut().zip(&*format.as_bytes()).for_each(|(letter, byte)| *letter = *byte);
+            return Ok(Reply::Verbatim { format: letters, text: self.reservation.copy(&text.as_bytes())? });
         }
         if let Value::Table(map) = table.raw_get(&names.map)? {
             let mut pairs = Vec::new();
             for pair in map.pairs::<Value, Value>() {
                 let (key, value) = pair?;
-                self.lease.reserve(&mut pairs, 1)?;
+                self.reservation.reserve(&mut pairs, 1)?;
                 pairs.push((self.reply(key)?, self.reply(value)?));
             }
             return Ok(Reply::Map(pairs));
@@ -94,7 +99,7 @@ impl Builder<'_> {
         if let Value::Table(set) = table.raw_get(&names.set)? {
             let mut items = Vec::new();
             for pair in set.pairs::<Value, Value>() {
-                self.lease.reserve(&mut items, 1)?;
+                self.reservation.reserve(&mut items, 1)?;
                 items.push(self.reply(pair?.0)?);
             }
             return Ok(Reply::Set(items));
@@ -104,27 +109,27 @@ impl Builder<'_> {
             match table.raw_get(items.len() + 1)? {
                 Value::Nil => return Ok(Reply::Array(items)),
                 item => {
-                    self.lease.reserve(&mut items, 1)?;
+                    self.reservation.reserve(&mut items, 1)?;
                     items.push(self.reply(item)?);
                 }
             }
         }
     }
 
-    fn message(&mut self, bytes: &[u8]) -> Result<String, Failure> {
+    fn message(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         let text = lossy(bytes);
-        self.lease.grow(text.capacity())?;
+        self.reservation.grow(text.capacity())?;
         Ok(text)
     }
 
-    fn one_line(&mut self, bytes: &[u8]) -> Result<String, Failure> {
+    fn one_line(&mut self, bytes: &[u8]) -> Result<String, NativeError> {
         if bytes.len() > MESSAGE_BYTES_MAX {
-            return Err(Failure::new(format!(
+            return Err(NativeError::new(format!(
                 "a status reply or big number is limited to {MESSAGE_BYTES_MAX} bytes; return a string instead"
             )));
         }
         let line = lossy(bytes).replace(['\r', '\n'], " ");
-        self.lease.grow(line.capacity())?;
+        self.reservation.grow(line.capacity())?;
         Ok(line)
     }
 }

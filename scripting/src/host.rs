@@ -8,9 +8,9 @@ use mlua::{Lua, LuaString, Scope, Table};
 use crate::fiber::compile;
 use crate::memory::Buffer;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, Failure, add, lossy, place};
-use crate::run::Run;
-use crate::shebang::Flags;
+use crate::native::{Arguments, NativeError, lossy, register, script_location};
+use crate::run::RunState;
+use crate::shebang::ScriptFlags;
 use crate::source::TEXT_BYTES_MAX;
 use crate::{bit, json, msgpack, pattern, redis, structs};
 
@@ -18,7 +18,7 @@ use crate::{bit, json, msgpack, pattern, redis, structs};
 pub(crate) fn functions<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env Run<'env>,
+    run: &'env RunState<'env>,
     version: &str,
 ) -> mlua::Result<Table> {
     let host = lua.create_table()?;
@@ -32,8 +32,8 @@ pub(crate) fn functions<'scope, 'env>(
     host.raw_set("new_cjson", lua.create_function(|lua, ()| json::library(lua, &Rc::default()))?)?;
 
     host.raw_set("clock", scope.create_function(|_, ()| Ok(run.clock()))?)?;
-    host.raw_set("location", lua.create_function(|lua, ()| Ok(place(lua).unzip()))?)?;
-    let is_flag = |_: &Lua, name: LuaString| Ok(Flags::named(&lossy(&name.as_bytes())).is_some());
+    host.raw_set("location", lua.create_function(|lua, ()| Ok(script_location(lua).unzip()))?)?;
+    let is_flag = |_: &Lua, name: LuaString| Ok(ScriptFlags::from_name(&lossy(&name.as_bytes())).is_some());
     host.raw_set("is_flag", lua.create_function(is_flag)?)?;
     let compile = |lua: &Lua, code: LuaString| {
         Ok(match compile(lua, run.chunk_name(), &code.as_bytes()) {
@@ -42,22 +42,22 @@ pub(crate) fn functions<'scope, 'env>(
         })
     };
     host.raw_set("compile", scope.create_function(compile)?)?;
-    add(lua, &host, "find", pattern::find)?;
-    add(lua, &host, "match", pattern::first)?;
-    add(lua, &host, "search", pattern::next)?;
-    add(lua, &host, "gsub", pattern::substitute)?;
-    add(lua, &host, "rep", repeat)?;
-    add(lua, &host, "raise", |given| Err::<(), _>(Failure::new(lossy(&given.text(1)?.as_bytes()))))?;
+    register(lua, &host, "find", pattern::find)?;
+    register(lua, &host, "match", pattern::match_first)?;
+    register(lua, &host, "search", pattern::search_next)?;
+    register(lua, &host, "gsub", pattern::substitute)?;
+    register(lua, &host, "rep", repeat)?;
+    register(lua, &host, "raise", |args| Err::<(), _>(NativeError::new(lossy(&args.text(1)?.as_bytes()))))?;
     Ok(host)
 }
 
 /// `string.rep`. Checks the result's size against the memory limit before allocating it.
-fn repeat(given: &Arguments<'_>) -> Result<LuaString, Failure> {
-    let (text, count) = (given.text(1)?, usize::try_from(given.integer(2)?).unwrap_or(0));
+fn repeat(args: &Arguments<'_>) -> Result<LuaString, NativeError> {
+    let (text, count) = (args.text(1)?, usize::try_from(args.integer(2)?).unwrap_or(0));
     let text = text.as_bytes();
     let length = text.len().saturating_mul(count);
     let mut buffer = Buffer::default();
-    let bytes = buffer.spare(length)?;
+    let bytes = buffer.reserve(length)?;
     // A short string is copied in blocks of many repetitions.
     let block = text.repeat(count.min(SLICE_BYTES.checked_div(text.len()).unwrap_or(0)));
     let block = if block.is_empty() { &*text } else { &block };
@@ -65,7 +65,7 @@ fn repeat(given: &Arguments<'_>) -> Result<LuaString, Failure> {
         let missing = length - bytes.len();
         let slice = block.get(..missing).unwrap_or(block);
         bytes.extend_from_slice(slice);
-        Work::new().add_bytes(slice.len())?;
+        Work::new().charge_bytes(slice.len())?;
     }
-    Ok(given.lua.create_string(&*buffer)?)
+    Ok(args.lua.create_string(&*buffer)?)
 }

@@ -9,8 +9,8 @@ use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult};
 use gyre_protocol::{MemoryBudget, Reply};
 
-use crate::fiber::{self, Finished, Given, Taken};
-use crate::source::Source;
+use crate::fiber::{self, FiberInput, FiberOutput, FiberResult};
+use crate::source::ScriptSource;
 
 /// Stack size of an interpreter. Lua nests at most 200 C calls, and the one with the largest frame
 /// (`string.gsub`) takes 9 KiB. Only the pages that are touched use memory.
@@ -21,8 +21,8 @@ const STACK_BYTES: usize = 8 << 20;
 /// A script's behavior depends only on these fields and on the replies that it receives, so it can be retried
 /// from the start.
 #[derive(Clone, Debug)]
-pub struct Call {
-    pub code: Code,
+pub struct ScriptCall {
+    pub code: ScriptCode,
     pub keys: Vec<Vec<u8>>,
     pub arguments: Vec<Vec<u8>>,
     /// The initial value of `os.clock`, in milliseconds.
@@ -31,40 +31,40 @@ pub struct Call {
     pub seed: u64,
 }
 
-impl Call {
+impl ScriptCall {
     /// A call of `code` without keys and arguments.
-    pub fn new(code: Code) -> Self {
+    pub fn new(code: ScriptCode) -> Self {
         Self { code, keys: Vec::new(), arguments: Vec::new(), now_ms: 0, seed: 0 }
     }
 }
 
 /// The code to run.
 #[derive(Clone, Debug)]
-pub enum Code {
+pub enum ScriptCode {
     /// A script.
-    Script(Source),
+    Script(ScriptSource),
     /// A script that is only compiled: the result is `OK`.
-    Check(Source),
+    Check(ScriptSource),
     /// A library, which is loaded to list [its functions](ScriptOutput::functions).
-    Library(Source),
+    Library(ScriptSource),
     /// A function of a library. The library's code runs again before each call, so no variable keeps its
     /// value between calls.
-    Function { library: Source, name: String },
+    Function { library: ScriptSource, name: String },
 }
 
 /// A function that a library has registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Function {
+pub struct FunctionInfo {
     pub name: String,
     pub description: Option<String>,
-    pub flags: crate::shebang::Flags,
+    pub flags: crate::shebang::ScriptFlags,
 }
 
 /// The input with which a script is resumed.
 #[derive(Debug)]
-pub enum Input {
+pub enum ScriptInput {
     /// Starts the script, or resumes it after [`ScriptStep::Pause`].
-    GoOn,
+    Continue,
     /// The reply to [`ScriptStep::Command`].
     Reply(Reply),
     /// Stops the script with this error, which it cannot catch. The script runs no further instruction and
@@ -75,17 +75,17 @@ pub enum Input {
 
 /// Why a script has returned control to the caller.
 #[derive(Debug)]
-pub enum Step {
+pub enum ScriptStep {
     /// The script calls this command, and waits for [`ScriptInput::Reply`].
-    Call(Vec<Vec<u8>>),
+    Command(Vec<Vec<u8>>),
     /// The script has used up its time slice of about a millisecond.
     Pause,
-    Done(Box<Ended>),
+    Done(Box<ScriptOutput>),
 }
 
 /// The outcome of a finished script.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ScriptOutput {
     /// The interpreter, ready for the next call. `None` if it must not be reused, for example after running
     /// out of memory.
     pub interpreter: Option<Interpreter>,
@@ -93,20 +93,20 @@ pub struct Ended {
     /// (`ERR …`).
     pub result: Result<Reply, String>,
     /// The functions that a [library](ScriptCode::Library) has registered, sorted by name.
-    pub functions: Vec<Function>,
+    pub functions: Vec<FunctionInfo>,
     /// The first thousand lines that the script passed to `redis.log`.
-    pub logs: Vec<Log>,
+    pub logs: Vec<ScriptLogLine>,
 }
 
 /// A line that a script passed to `redis.log`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Log {
-    pub level: LogLevel,
+pub struct ScriptLogLine {
+    pub level: ScriptLogLevel,
     pub text: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogLevel {
+pub enum ScriptLogLevel {
     Debug,
     Verbose,
     Notice,
@@ -116,27 +116,29 @@ pub enum LogLevel {
 /// An interpreter could not be created.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum StartError {
+pub enum InterpreterStartError {
     /// Its stack could not be allocated.
     Stack(io::Error),
     /// The Lua state could not be initialized.
     Lua(String),
 }
 
-impl fmt::Display for StartError {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for InterpreterStartError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stack(error) => write!(to, "cannot allocate the stack of a Lua interpreter: {error}"),
-            Self::Lua(text) => write!(to, "cannot initialize a Lua interpreter: {text}"),
+            Self::Stack(error) => {
+                write!(formatter, "cannot allocate the stack of a Lua interpreter: {error}")
+            }
+            Self::Lua(text) => write!(formatter, "cannot initialize a Lua interpreter: {text}"),
         }
     }
 }
 
-impl std::error::Error for StartError {}
+impl std::error::Error for InterpreterStartError {}
 
 /// A Lua state that runs on its own stack, as a coroutine. It cannot move to another thread.
 pub struct Interpreter {
-    fiber: Coroutine<Given, Taken, ()>,
+    fiber: Coroutine<FiberInput, FiberOutput, ()>,
 }
 
 impl Interpreter {
@@ -145,37 +147,42 @@ impl Interpreter {
     /// A running script's memory counts against `budget`, except for the first 512 KiB, and the script ends
     /// with an error if the budget is exhausted. An idle interpreter uses none of the budget, and its heap is
     /// at most 4 MiB.
-    pub fn new(version: &str, budget: &Arc<MemoryBudget>) -> Result<Self, StartError> {
-        let stack = DefaultStack::new(STACK_BYTES).map_err(StartError::Stack)?;
+    pub fn new(version: &str, budget: &Arc<MemoryBudget>) -> Result<Self, InterpreterStartError> {
+        let stack = DefaultStack::new(STACK_BYTES).map_err(InterpreterStartError::Stack)?;
         let (version, budget) = (version.to_string(), Arc::clone(budget));
-        let fiber = Coroutine::with_stack(stack, move |yielder, _| fiber::live(yielder, &version, &budget));
+        let fiber =
+            Coroutine::with_stack(stack, move |yielder, _| fiber::fiber_main(yielder, &version, &budget));
         let mut interpreter = Self { fiber };
-        match interpreter.resume(Given::GoOn) {
-            Taken::Ready => Ok(interpreter),
-            Taken::Done(finished) => Err(StartError::Lua(finished.result.err().unwrap_or_default())),
-            _ => Err(StartError::Lua("unexpected message from the interpreter during startup".to_string())),
+        match interpreter.resume(FiberInput::Continue) {
+            FiberOutput::Ready => Ok(interpreter),
+            FiberOutput::Done(fiber_result) => {
+                Err(InterpreterStartError::Lua(fiber_result.result.err().unwrap_or_default()))
+            }
+            _ => Err(InterpreterStartError::Lua(
+                "unexpected message from the interpreter during startup".to_string(),
+            )),
         }
     }
 
     /// Prepares `call`. It starts with the first [`ScriptExecution::resume`].
-    pub fn begin(self, call: Call) -> Running {
-        Running(State::Prepared(self, Box::new(call)))
+    pub fn begin(self, call: ScriptCall) -> ScriptExecution {
+        ScriptExecution(State::Prepared(self, Box::new(call)))
     }
 
-    fn resume(&mut self, given: Given) -> Taken {
+    fn resume(&mut self, fiber_input: FiberInput) -> FiberOutput {
         if self.fiber.done() {
-            return Taken::broken();
+            return FiberOutput::interpreter_failed();
         }
-        match self.fiber.resume(given) {
-            CoroutineResult::Yield(taken) => taken,
-            CoroutineResult::Return(()) => Taken::broken(),
+        match self.fiber.resume(fiber_input) {
+            CoroutineResult::Yield(fiber_output) => fiber_output,
+            CoroutineResult::Return(()) => FiberOutput::interpreter_failed(),
         }
     }
 }
 
 impl fmt::Debug for Interpreter {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.debug_struct("Interpreter").finish_non_exhaustive()
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Interpreter").finish_non_exhaustive()
     }
 }
 
@@ -184,7 +191,7 @@ impl Drop for Interpreter {
     /// Lua's C frames.
     fn drop(&mut self) {
         while !self.fiber.done() {
-            let _ = self.fiber.resume(Given::End);
+            let _ = self.fiber.resume(FiberInput::Shutdown);
         }
     }
 }
@@ -192,44 +199,48 @@ impl Drop for Interpreter {
 /// A script in progress. It may be dropped at any time, but that frees its heap without pausing, which blocks
 /// for up to half a second. [`ScriptInput::Stop`] does not block.
 #[derive(Debug)]
-pub struct Running(State);
+pub struct ScriptExecution(State);
 
 #[derive(Debug)]
 enum State {
-    Prepared(Interpreter, Box<Call>),
-    Begun(Interpreter),
-    Ended,
+    Prepared(Interpreter, Box<ScriptCall>),
+    Started(Interpreter),
+    Finished,
 }
 
-impl Running {
+impl ScriptExecution {
     /// Runs the script until its next step.
     ///
     /// If called again after [`ScriptStep::Done`], it returns an error result.
-    pub fn resume(&mut self, input: Input) -> Step {
-        let (mut interpreter, given) = match (mem::replace(&mut self.0, State::Ended), input) {
-            (State::Prepared(interpreter, _), Input::Stop(text)) => {
-                return done(Some(interpreter), Finished::error(text));
+    pub fn resume(&mut self, input: ScriptInput) -> ScriptStep {
+        let (mut interpreter, fiber_input) = match (mem::replace(&mut self.0, State::Finished), input) {
+            (State::Prepared(interpreter, _), ScriptInput::Stop(text)) => {
+                return done(Some(interpreter), FiberResult::error(text));
             }
-            (State::Prepared(interpreter, call), _) => (interpreter, Given::Call(call)),
-            (State::Begun(interpreter), Input::GoOn) => (interpreter, Given::GoOn),
-            (State::Begun(interpreter), Input::Reply(reply)) => (interpreter, Given::Reply(reply)),
-            (State::Begun(interpreter), Input::Stop(text)) => (interpreter, Given::Stop(text)),
-            (State::Ended, _) => return done(None, Finished::error("ERR the script has already finished".to_string())),
-        };
-        let step = match interpreter.resume(given) {
-            Taken::Call(words) => Step::Call(words),
-            Taken::Pause | Taken::Ready => Step::Pause,
-            Taken::Done(finished) => {
-                let is_usable = finished.is_usable && !interpreter.fiber.done();
-                return done(is_usable.then_some(interpreter), *finished);
+            (State::Prepared(interpreter, call), _) => (interpreter, FiberInput::Call(call)),
+            (State::Started(interpreter), ScriptInput::Continue) => (interpreter, FiberInput::Continue),
+            (State::Started(interpreter), ScriptInput::Reply(reply)) => {
+                (interpreter, FiberInput::Reply(reply))
+            }
+            (State::Started(interpreter), ScriptInput::Stop(text)) => (interpreter, FiberInput::Stop(text)),
+            (State::Finished, _) => {
+                return done(None, FiberResult::error("ERR the script has already finished".to_string()));
             }
         };
-        self.0 = State::Begun(interpreter);
+        let step = match interpreter.resume(fiber_input) {
+            FiberOutput::Command(command) => ScriptStep::Command(command),
+            FiberOutput::Pause | FiberOutput::Ready => ScriptStep::Pause,
+            FiberOutput::Done(fiber_result) => {
+                let is_reusable = fiber_result.is_reusable && !interpreter.fiber.done();
+                return done(is_reusable.then_some(interpreter), *fiber_result);
+            }
+        };
+        self.0 = State::Started(interpreter);
         step
     }
 }
 
-fn done(interpreter: Option<Interpreter>, finished: Finished) -> Step {
-    let Finished { result, functions, logs, .. } = finished;
-    Step::Done(Box::new(Ended { interpreter, result, functions, logs }))
+fn done(interpreter: Option<Interpreter>, fiber_result: FiberResult) -> ScriptStep {
+    let FiberResult { result, functions, logs, .. } = fiber_result;
+    ScriptStep::Done(Box::new(ScriptOutput { interpreter, result, functions, logs }))
 }

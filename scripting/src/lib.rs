@@ -31,7 +31,7 @@
 //! ```
 
 mod bit;
-mod chunks;
+mod chunk_cache;
 mod fiber;
 mod from_lua;
 mod host;
@@ -57,8 +57,9 @@ mod to_lua;
 pub mod shebang;
 
 pub use interpreter::{
-    Call, Code, Ended, Function, Input, Interpreter, Log, LogLevel, Running, StartError, Step,
+    FunctionInfo, Interpreter, InterpreterStartError, ScriptCall, ScriptCode, ScriptExecution, ScriptInput,
+    ScriptLogLevel, ScriptLogLine, ScriptOutput, ScriptStep,
 };
 pub use memory::MEMORY_BYTES_MAX;
 pub use redis::ACL_CHECK;
-pub use source::{Sha, Source, TEXT_BYTES_MAX, sha1hex};
+pub use source::{ScriptSource, Sha, TEXT_BYTES_MAX, sha1hex};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gyre_protocol::{MemoryBudget, Reservation};
 
 use crate::meter::{Meter, SLICE_BYTES, Work};
-use crate::native::Failure;
+use crate::native::NativeError;
 
 /// The size limit of a script's Lua heap, in bytes. The same limit applies separately to the sum of its buffers: output
 /// of library functions, arguments and replies of commands, log lines and the result.
@@ -24,38 +24,37 @@ const DOUBLING_BYTES_MAX: usize = 1 << 20;
 
 /// The limit that a script has reached.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Shortage {
+pub(crate) enum MemoryLimit {
     Heap,
     Buffers,
     Budget,
 }
 
-impl Display for Shortage {
-    fn fmt(&self, to: &mut Formatter<'_>) -> fmt::Result {
+impl Display for MemoryLimit {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
         let mib = MEMORY_BYTES_MAX >> 20;
         match self {
             Self::Heap => {
-                write!(to, "the script's Lua values exceed {mib} MiB; process less data per call")
+                write!(formatter, "the script's Lua values exceed {mib} MiB; process less data per call")
             }
             Self::Buffers => write!(
-                to,
+                formatter,
                 "the buffers, command arguments and result of the script exceed {mib} MiB; process less data per call"
             ),
-            Self::Budget => {
-                to.write_str("this node's memory budget for requests in progress is exhausted; retry later")
-            }
+            Self::Budget => formatter
+                .write_str("this node's memory budget for requests in progress is exhausted; retry later"),
         }
     }
 }
 
 /// The memory that one interpreter has reserved.
-pub(crate) struct Account {
+pub(crate) struct MemoryAccount {
     heap_bytes: usize,
     buffer_bytes: usize,
     reservation: Reservation,
 }
 
-impl Account {
+impl MemoryAccount {
     pub(crate) fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self { heap_bytes: 0, buffer_bytes: 0, reservation: budget.reservation() }
     }
@@ -66,9 +65,9 @@ impl Account {
     }
 
     /// Sets the heap's share to at least `total_bytes`.
-    pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), Shortage> {
+    pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), MemoryLimit> {
         if total_bytes > MEMORY_BYTES_MAX {
-            return Err(Shortage::Heap);
+            return Err(MemoryLimit::Heap);
         }
         self.resize(total_bytes.next_multiple_of(STEP_BYTES), self.buffer_bytes)
     }
@@ -78,9 +77,9 @@ impl Account {
         self.shrink(self.heap_bytes.min(total_bytes.next_multiple_of(STEP_BYTES)), self.buffer_bytes);
     }
 
-    pub(crate) fn grow_buffers(&mut self, bytes: usize) -> Result<(), Shortage> {
+    pub(crate) fn grow_buffers(&mut self, bytes: usize) -> Result<(), MemoryLimit> {
         match self.buffer_bytes.saturating_add(bytes) {
-            total if total > MEMORY_BYTES_MAX => Err(Shortage::Buffers),
+            total if total > MEMORY_BYTES_MAX => Err(MemoryLimit::Buffers),
             total => self.resize(self.heap_bytes, total),
         }
     }
@@ -93,14 +92,14 @@ impl Account {
         self.resize(heap_bytes, buffer_bytes).expect("returning memory to the budget cannot fail");
     }
 
-    fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), Shortage> {
+    fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), MemoryLimit> {
         // The first step of buffers is part of the free amount, so that small buffers never touch the shared counter.
         let needed = (heap_bytes + buffer_bytes / STEP_BYTES * STEP_BYTES).saturating_sub(FREE_BYTES);
-        let held = self.reservation.bytes();
-        if needed > held {
-            self.reservation.grow(needed - held).map_err(|_| Shortage::Budget)?;
-        } else if needed < held {
-            self.reservation.shrink(held - needed);
+        let reserved = self.reservation.bytes();
+        if needed > reserved {
+            self.reservation.grow(needed - reserved).map_err(|_| MemoryLimit::Budget)?;
+        } else if needed < reserved {
+            self.reservation.shrink(reserved - needed);
         }
         (self.heap_bytes, self.buffer_bytes) = (heap_bytes, buffer_bytes);
         Ok(())
@@ -109,20 +108,20 @@ impl Account {
 
 /// Memory outside of the Lua heap that counts against the running script until this value is dropped.
 #[derive(Default)]
-pub(crate) struct Lease {
+pub(crate) struct BufferReservation {
     bytes: usize,
 }
 
-impl Lease {
+impl BufferReservation {
     /// Reserves `bytes` more. Call it before allocating them. A failure stops the script.
-    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
+    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), NativeError> {
         Meter::current(|meter| meter.reserve_buffer(bytes))?;
         self.bytes += bytes;
         Ok(())
     }
 
     /// Copies `bytes`, and reserves the memory of the copy.
-    pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn copy(&mut self, bytes: &[u8]) -> Result<Vec<u8>, NativeError> {
         self.grow(bytes.len())?;
         let mut copy = Vec::with_capacity(bytes.len());
         append(&mut copy, bytes)?;
@@ -132,11 +131,11 @@ impl Lease {
     /// Ensures that `items` has capacity for `count` more items, and reserves the memory of any added
     /// capacity.
     #[inline]
-    pub(crate) fn reserve<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), Failure> {
+    pub(crate) fn reserve<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), NativeError> {
         if count <= items.capacity() - items.len() { Ok(()) } else { self.enlarge(items, count) }
     }
 
-    fn enlarge<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), Failure> {
+    fn enlarge<T>(&mut self, items: &mut Vec<T>, count: usize) -> Result<(), NativeError> {
         let old = items.capacity();
         let added = if old * size_of::<T>() < DOUBLING_BYTES_MAX { old } else { old / 4 };
         let new = items.len().saturating_add(count).max(old + added).max(64 / size_of::<T>());
@@ -146,7 +145,7 @@ impl Lease {
     }
 }
 
-impl Drop for Lease {
+impl Drop for BufferReservation {
     fn drop(&mut self) {
         if self.bytes > 0 {
             Meter::current(|meter| meter.release_buffer(self.bytes));
@@ -158,25 +157,25 @@ impl Drop for Lease {
 #[derive(Default)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
-    lease: Lease,
+    reservation: BufferReservation,
 }
 
 impl Buffer {
     /// The bytes so far, with capacity for `count` more. The caller must not add more than that.
     #[inline]
-    pub(crate) fn spare(&mut self, count: usize) -> Result<&mut Vec<u8>, Failure> {
-        self.lease.reserve(&mut self.bytes, count)?;
+    pub(crate) fn reserve(&mut self, count: usize) -> Result<&mut Vec<u8>, NativeError> {
+        self.reservation.reserve(&mut self.bytes, count)?;
         Ok(&mut self.bytes)
     }
 
     #[inline]
-    pub(crate) fn push(&mut self, byte: u8) -> Result<(), Failure> {
-        self.spare(1).map(|bytes| bytes.push(byte))
+    pub(crate) fn push(&mut self, byte: u8) -> Result<(), NativeError> {
+        self.reserve(1).map(|bytes| bytes.push(byte))
     }
 
     #[inline]
-    pub(crate) fn extend(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        append(self.spare(bytes.len())?, bytes)
+    pub(crate) fn extend(&mut self, bytes: &[u8]) -> Result<(), NativeError> {
+        append(self.reserve(bytes.len())?, bytes)
     }
 }
 
@@ -188,9 +187,9 @@ impl Deref for Buffer {
     }
 }
 
-fn append(to: &mut Vec<u8>, bytes: &[u8]) -> Result<(), Failure> {
+fn append(out: &mut Vec<u8>, bytes: &[u8]) -> Result<(), NativeError> {
     bytes.chunks(SLICE_BYTES).try_for_each(|slice| {
-        to.extend_from_slice(slice);
-        Work::new().add_bytes(slice.len())
+        out.extend_from_slice(slice);
+        Work::new().charge_bytes(slice.len())
     })
 }

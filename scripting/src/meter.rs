@@ -15,9 +15,9 @@ use corosensei::Yielder;
 use gyre_protocol::{MemoryBudget, Reply};
 use mlua::Lua;
 
-use crate::fiber::{Given, Taken};
-use crate::memory::{Account, Shortage};
-use crate::native::Failure;
+use crate::fiber::{FiberInput, FiberOutput};
+use crate::memory::{MemoryAccount, MemoryLimit};
+use crate::native::NativeError;
 
 /// Instructions between two pauses: about a millisecond.
 const PAUSE_INSTRUCTIONS: isize = 100_000;
@@ -48,9 +48,9 @@ unsafe extern "C" {
 /// The limits of one interpreter, and its channel to the caller.
 pub(crate) struct Meter<'a> {
     lua: &'a Lua,
-    yielder: &'a Yielder<Given, Taken>,
+    yielder: &'a Yielder<FiberInput, FiberOutput>,
     counters: &'static Counters,
-    account: RefCell<Account>,
+    account: RefCell<MemoryAccount>,
     /// Whether a call is in progress. There are no pauses while Lua starts.
     is_running: Cell<bool>,
     /// The error reply of a script that must end.
@@ -63,7 +63,7 @@ impl Meter<'_> {
     /// Runs `body` with a meter installed for `lua`. Must be called on the stack that `yielder` belongs to.
     pub(crate) fn install<T>(
         lua: &Lua,
-        yielder: &Yielder<Given, Taken>,
+        yielder: &Yielder<FiberInput, FiberOutput>,
         budget: &Arc<MemoryBudget>,
         body: impl FnOnce(&Meter<'_>) -> T,
     ) -> T {
@@ -78,7 +78,7 @@ impl Meter<'_> {
             lua,
             yielder,
             counters,
-            account: RefCell::new(Account::new(budget)),
+            account: RefCell::new(MemoryAccount::new(budget)),
             is_running: Cell::new(false),
             stop_reason: RefCell::new(None),
             is_out_of_memory: Cell::new(false),
@@ -131,23 +131,23 @@ impl Meter<'_> {
     }
 
     /// Returns control to the caller. Other interpreters use the thread's counters until this one is resumed.
-    pub(crate) fn suspend(&self, taken: Taken) -> Given {
+    pub(crate) fn suspend(&self, output: FiberOutput) -> FiberInput {
         let Counters { instructions, work, is_stopped, is_protected, meter, .. } = self.counters;
         let saved = (instructions.get(), work.get(), is_stopped.take(), is_protected.take());
-        let own = meter.replace(ptr::null());
-        let given = self.yielder.suspend(taken);
-        meter.set(own);
+        let own_meter = meter.replace(ptr::null());
+        let input = self.yielder.suspend(output);
+        meter.set(own_meter);
         instructions.set(saved.0);
         work.set(saved.1);
         is_stopped.set(saved.2);
         is_protected.set(saved.3);
-        given
+        input
     }
 
     /// Suspends the script until the caller has run `command`, and returns the reply.
-    pub(crate) fn call(&self, words: Vec<Vec<u8>>) -> Result<Reply, Failure> {
-        Work::new().add(0)?;
-        self.accept(self.suspend(Taken::Call(words))).ok_or(Failure::Stopped)
+    pub(crate) fn call(&self, command: Vec<Vec<u8>>) -> Result<Reply, NativeError> {
+        Work::new().charge_checked(0)?;
+        self.handle_input(self.suspend(FiberOutput::Command(command))).ok_or(NativeError::Stopped)
     }
 
     fn pause(&self) {
@@ -166,16 +166,16 @@ impl Meter<'_> {
             self.account.borrow_mut().shrink_heap(self.lua.used_memory().saturating_mul(2));
             self.apply_heap_limit();
         }
-        self.accept(self.suspend(Taken::Pause));
+        self.handle_input(self.suspend(FiberOutput::Pause));
     }
 
     /// The reply in `input`, or `None` if `input` stops the script.
-    fn accept(&self, given: Given) -> Option<Reply> {
-        match given {
-            Given::Reply(reply) => return Some(reply),
-            Given::GoOn => return Some(Reply::Null),
-            Given::Stop(text) => self.stop(text),
-            Given::Call(_) | Given::End => self.stop("ERR the script was aborted".to_string()),
+    fn handle_input(&self, input: FiberInput) -> Option<Reply> {
+        match input {
+            FiberInput::Reply(reply) => return Some(reply),
+            FiberInput::Continue => return Some(Reply::Null),
+            FiberInput::Stop(text) => self.stop(text),
+            FiberInput::Call(_) | FiberInput::Shutdown => self.stop("ERR the script was aborted".to_string()),
         }
         None
     }
@@ -189,14 +189,14 @@ impl Meter<'_> {
 
     /// Running out of memory stops the script. If `pcall` could catch that error, a script's result would
     /// depend on other requests.
-    fn fail(&self, shortage: Shortage) -> Failure {
+    fn fail(&self, limit: MemoryLimit) -> NativeError {
         self.is_out_of_memory.set(true);
-        self.stop(format!("ERR not enough memory: {shortage}"));
-        Failure::Stopped
+        self.stop(format!("ERR not enough memory: {limit}"));
+        NativeError::Stopped
     }
 
     /// Reserves the current heap size plus `bytes`. Does not stop the script if that fails.
-    pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), Shortage> {
+    pub(crate) fn try_reserve_heap(&self, bytes: usize) -> Result<(), MemoryLimit> {
         let total_bytes = self.lua.used_memory().saturating_add(bytes);
         if total_bytes > self.account.borrow().heap_bytes() {
             self.account.borrow_mut().grow_heap(total_bytes)?;
@@ -205,13 +205,13 @@ impl Meter<'_> {
         Ok(())
     }
 
-    fn reserve_heap(&self, bytes: usize) -> Result<(), Failure> {
-        self.try_reserve_heap(bytes).map_err(|shortage| self.fail(shortage))
+    fn reserve_heap(&self, bytes: usize) -> Result<(), NativeError> {
+        self.try_reserve_heap(bytes).map_err(|limit| self.fail(limit))
     }
 
-    pub(crate) fn reserve_buffer(&self, bytes: usize) -> Result<(), Failure> {
+    pub(crate) fn reserve_buffer(&self, bytes: usize) -> Result<(), NativeError> {
         let reserved = self.account.borrow_mut().grow_buffers(bytes);
-        reserved.map_err(|shortage| self.fail(shortage))
+        reserved.map_err(|limit| self.fail(limit))
     }
 
     pub(crate) fn release_buffer(&self, bytes: usize) {
@@ -225,11 +225,11 @@ impl Meter<'_> {
 
     /// Reserves `bytes` of heap and runs `action`, which allocates about that much, without a check of each allocation.
     /// This is faster, because mlua then makes no protected call for each value.
-    pub(crate) fn prepaid<T>(
+    pub(crate) fn with_reserved_heap<T>(
         &self,
         bytes: usize,
-        action: impl FnOnce() -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+        action: impl FnOnce() -> Result<T, NativeError>,
+    ) -> Result<T, NativeError> {
         self.reserve_heap(bytes)?;
         self.with_protection(false, action)
     }
@@ -289,25 +289,29 @@ impl Work {
 
     /// Like [`Work::charge`], and fails if the script was stopped.
     #[inline]
-    pub(crate) fn add(self, units: usize) -> Result<(), Failure> {
+    pub(crate) fn charge_checked(self, units: usize) -> Result<(), NativeError> {
         self.charge(units);
-        if self.0.is_stopped.get() { Err(Failure::Stopped) } else { Ok(()) }
+        if self.0.is_stopped.get() { Err(NativeError::Stopped) } else { Ok(()) }
     }
 
     /// Counts copying or comparing `bytes`.
     #[inline]
-    pub(crate) fn add_bytes(self, bytes: usize) -> Result<(), Failure> {
-        self.add(1 + bytes / 16)
+    pub(crate) fn charge_bytes(self, bytes: usize) -> Result<(), NativeError> {
+        self.charge_checked(1 + bytes / 16)
     }
 
     /// The length of the longest prefix of `bytes` whose bytes all satisfy `predicate`.
     #[inline]
-    pub(crate) fn span(self, bytes: &[u8], predicate: impl Fn(u8) -> bool) -> Result<usize, Failure> {
+    pub(crate) fn prefix_len(
+        self,
+        bytes: &[u8],
+        predicate: impl Fn(u8) -> bool,
+    ) -> Result<usize, NativeError> {
         let mut length = 0;
         for slice in bytes.chunks(SLICE_BYTES) {
             let count = slice.iter().position(|byte| !predicate(*byte)).unwrap_or(slice.len());
             length += count;
-            self.add(1 + count / 2)?;
+            self.charge_checked(1 + count / 2)?;
             if count < slice.len() {
                 break;
             }
@@ -316,7 +320,7 @@ impl Work {
     }
 
     /// `bytes` up to the first NUL, like a C string.
-    pub(crate) fn until_zero(self, bytes: &[u8]) -> &[u8] {
+    pub(crate) fn until_nul(self, bytes: &[u8]) -> &[u8] {
         let length = memchr::memchr(0, bytes).unwrap_or(bytes.len());
         self.charge(length / 16);
         bytes.get(..length).unwrap_or_default()

@@ -4,13 +4,13 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use crate::memory::Buffer;
 use crate::meter::Work;
-use crate::native::{Arguments, Failure, add};
+use crate::native::{Arguments, NativeError, register};
 use crate::number;
 
 /// Tables deeper than this are packed as nil (`LUACMSGPACK_MAX_NESTING`).
-const PACKED_LEVELS_MAX: usize = 16;
+const PACK_DEPTH_MAX: usize = 16;
 /// Maximum nesting depth when unpacking. Redis is limited by Lua's stack instead.
-const UNPACKED_LEVELS_MAX: usize = 2000;
+const UNPACK_DEPTH_MAX: usize = 2000;
 /// Maximum number of results of one `unpack`: the capacity of Lua's stack, less a margin.
 const RESULTS_MAX: usize = 7000;
 /// The longest encoding of a number or a length.
@@ -18,11 +18,11 @@ const HEADER_BYTES_MAX: usize = 9;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    add(lua, &table, "pack", pack)?;
-    add(lua, &table, "unpack", |given| unpack(given, None, 0))?;
-    add(lua, &table, "unpack_one", |given| unpack(given, Some(1), given.optional_integer(2, 0)?))?;
-    add(lua, &table, "unpack_limit", |given| {
-        unpack(given, Some(given.integer(2)?), given.optional_integer(3, 0)?)
+    register(lua, &table, "pack", pack)?;
+    register(lua, &table, "unpack", |args| unpack(args, None, 0))?;
+    register(lua, &table, "unpack_one", |args| unpack(args, Some(1), args.optional_integer(2, 0)?))?;
+    register(lua, &table, "unpack_limit", |args| {
+        unpack(args, Some(args.integer(2)?), args.optional_integer(3, 0)?)
     })?;
     for (name, text) in [
         ("_NAME", "cmsgpack"),
@@ -35,47 +35,47 @@ pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-fn pack(given: &Arguments<'_>) -> Result<Value, Failure> {
-    if given.len() == 0 {
-        return Err(given.wrong(0, "MessagePack pack needs input."));
+fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
+    if args.len() == 0 {
+        return Err(args.bad_argument(0, "MessagePack pack needs input."));
     }
-    let mut packed = Packer { to: Buffer::default(), work: Work::new() };
-    for position in 1..=given.len() {
-        packed.value(given.get(position), 0)?;
+    let mut packer = Packer { out: Buffer::default(), work: Work::new() };
+    for position in 1..=args.len() {
+        packer.value(args.get(position), 0)?;
     }
-    Ok(Value::String(given.lua.create_string(&*packed.to)?))
+    Ok(Value::String(args.lua.create_string(&*packer.out)?))
 }
 
 struct Packer {
-    to: Buffer,
+    out: Buffer,
     work: Work,
 }
 
 impl Packer {
-    fn value(&mut self, value: &Value, level: usize) -> Result<(), Failure> {
-        self.work.add(20)?;
-        let to = self.to.spare(HEADER_BYTES_MAX)?;
+    fn value(&mut self, value: &Value, depth: usize) -> Result<(), NativeError> {
+        self.work.charge_checked(20)?;
+        let out = self.out.reserve(HEADER_BYTES_MAX)?;
         match value {
             Value::String(text) => {
                 let text = text.as_bytes();
-                let kinds = [(31, 0xa0), (0xff, 0xd9), (0xffff, 0xda), (usize::MAX, 0xdb)];
-                pack_length(to, text.len(), &kinds);
-                self.to.extend(&text)?;
+                let formats = [(31, 0xa0), (0xff, 0xd9), (0xffff, 0xda), (usize::MAX, 0xdb)];
+                pack_length(out, text.len(), &formats);
+                self.out.extend(&text)?;
             }
-            Value::Boolean(value) => to.push(if *value { 0xc3 } else { 0xc2 }),
-            Value::Integer(number) => pack_integer(to, *number),
-            Value::Number(number) => pack_number(to, *number),
-            Value::Table(table) if level < PACKED_LEVELS_MAX => self.table(table, level + 1)?,
-            _ => to.push(0xc0),
+            Value::Boolean(value) => out.push(if *value { 0xc3 } else { 0xc2 }),
+            Value::Integer(number) => pack_integer(out, *number),
+            Value::Number(number) => pack_number(out, *number),
+            Value::Table(table) if depth < PACK_DEPTH_MAX => self.table(table, depth + 1)?,
+            _ => out.push(0xc0),
         }
         Ok(())
     }
 
-    fn table(&mut self, table: &Table, level: usize) -> Result<(), Failure> {
+    fn table(&mut self, table: &Table, depth: usize) -> Result<(), NativeError> {
         // A table is an array if its keys are exactly 1 to n.
         let (mut count, mut largest, mut is_array) = (0, 0, true);
         for pair in table.pairs::<Value, Value>() {
-            self.work.add(10)?;
+            self.work.charge_checked(10)?;
             match pair?.0 {
                 Value::Integer(index) if (1..=i64::from(i32::MAX)).contains(&index) => {
                     largest = largest.max(index);
@@ -86,24 +86,24 @@ impl Packer {
         }
         if is_array && i64::try_from(count) == Ok(largest) {
             pack_length(
-                self.to.spare(HEADER_BYTES_MAX)?,
+                self.out.reserve(HEADER_BYTES_MAX)?,
                 count,
                 &[(15, 0x90), (0xffff, 0xdc), (usize::MAX, 0xdd)],
             );
             for index in 1..=count {
-                self.value(&table.raw_get(index)?, level)?;
+                self.value(&table.raw_get(index)?, depth)?;
             }
             return Ok(());
         }
         pack_length(
-            self.to.spare(HEADER_BYTES_MAX)?,
+            self.out.reserve(HEADER_BYTES_MAX)?,
             count,
             &[(15, 0x80), (0xffff, 0xde), (usize::MAX, 0xdf)],
         );
         for pair in table.pairs::<Value, Value>() {
             let (key, value) = pair?;
-            self.value(&key, level)?;
-            self.value(&value, level)?;
+            self.value(&key, depth)?;
+            self.value(&value, depth)?;
         }
         Ok(())
     }
@@ -111,40 +111,42 @@ impl Packer {
 
 /// Appends a type byte and a length. `formats` lists the maximum length and the type byte of each format. The
 /// first format stores the length in the type byte, and the others in the following one, two or four bytes.
-fn pack_length(to: &mut Vec<u8>, length: usize, kinds: &[(usize, u8)]) {
-    let kind = kinds.iter().position(|(longest, _)| length <= *longest);
-    let Some((index, (longest, first))) = kind.and_then(|index| Some((index, *kinds.get(index)?))) else {
+fn pack_length(out: &mut Vec<u8>, length: usize, formats: &[(usize, u8)]) {
+    let format_index = formats.iter().position(|(length_max, _)| length <= *length_max);
+    let Some((index, (length_max, first))) =
+        format_index.and_then(|index| Some((index, *formats.get(index)?)))
+    else {
         return;
     };
     let bytes = length.to_be_bytes();
-    let count = match longest {
+    let count = match length_max {
         _ if index == 0 => {
-            to.push(first | bytes.last().copied().unwrap_or(0));
+            out.push(first | bytes.last().copied().unwrap_or(0));
             return;
         }
         0xff => 1,
         0xffff => 2,
         _ => 4,
     };
-    to.push(first);
-    to.extend(bytes.iter().skip(bytes.len() - count));
+    out.push(first);
+    out.extend(bytes.iter().skip(bytes.len() - count));
 }
 
-fn pack_number(to: &mut Vec<u8>, number: f64) {
+fn pack_number(out: &mut Vec<u8>, number: f64) {
     let integer = number::to_integer(number);
     let single = number::to_single(number);
     if number::from_integer(integer).total_cmp(&(number + 0.0)).is_eq() {
-        pack_integer(to, integer);
+        pack_integer(out, integer);
     } else if f64::from(single).total_cmp(&number).is_eq() && !number.is_nan() {
-        to.push(0xca);
-        to.extend(single.to_be_bytes());
+        out.push(0xca);
+        out.extend(single.to_be_bytes());
     } else {
-        to.push(0xcb);
-        to.extend(number.to_be_bytes());
+        out.push(0xcb);
+        out.extend(number.to_be_bytes());
     }
 }
 
-fn pack_integer(to: &mut Vec<u8>, number: i64) {
+fn pack_integer(out: &mut Vec<u8>, number: i64) {
     let (first, count) = match number {
         -32..=127 => (None, 1),
         128..=0xff => (Some(0xcc), 1),
@@ -156,34 +158,34 @@ fn pack_integer(to: &mut Vec<u8>, number: i64) {
         -0x8000_0000..-0x8000 => (Some(0xd2), 4),
         _ => (Some(0xd3), 8),
     };
-    to.extend(first);
-    to.extend(number.to_be_bytes().iter().skip(8 - count));
+    out.extend(first);
+    out.extend(number.to_be_bytes().iter().skip(8 - count));
 }
 
 /// Unpacks up to `limit` values starting at byte `offset`, and returns the offset of the next value before
 /// them. Without a limit, unpacks all values.
-fn unpack(given: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, Failure> {
-    let text = given.text(1)?;
+fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
+    let text = args.text(1)?;
     let text = text.as_bytes();
     // A limit and an offset of 0 mean all values, also for `unpack_limit`.
     let limit = limit.filter(|limit| *limit != 0 || offset != 0);
     if offset < 0 || limit.is_some_and(|limit| limit < 0) {
-        return Err(Failure::new(format!(
+        return Err(NativeError::new(format!(
             "Invalid request to unpack with offset of {offset} and limit of {}.",
             text.len()
         )));
     }
     let rest = usize::try_from(offset).ok().and_then(|offset| text.get(offset..));
     let rest = rest.ok_or_else(|| {
-        Failure::new(format!("Start offset {offset} greater than input length {}.", text.len()))
+        NativeError::new(format!("Start offset {offset} greater than input length {}.", text.len()))
     })?;
-    let mut unpacker = Unpacker { lua: given.lua, rest, levels: 0, work: Work::new() };
+    let mut unpacker = Unpacker { lua: args.lua, rest, depth: 0, work: Work::new() };
     let mut results = Vec::new();
     while !unpacker.rest.is_empty()
         && limit.is_none_or(|limit| i64::try_from(results.len()).is_ok_and(|count| count < limit))
     {
         if results.len() >= RESULTS_MAX {
-            return Err(Failure::new(
+            return Err(NativeError::new(
                 "stack overflow (too many return values at once; use unpack_one or unpack_limit instead.)",
             ));
         }
@@ -203,39 +205,39 @@ fn unpack(given: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<Mult
 struct Unpacker<'a> {
     lua: &'a Lua,
     rest: &'a [u8],
-    levels: usize,
+    depth: usize,
     work: Work,
 }
 
 impl<'a> Unpacker<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], Failure> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8], NativeError> {
         let (taken, rest) =
-            self.rest.split_at_checked(count).ok_or_else(|| Failure::new("Missing bytes in input."))?;
+            self.rest.split_at_checked(count).ok_or_else(|| NativeError::new("Missing bytes in input."))?;
         self.rest = rest;
         Ok(taken)
     }
 
     /// Reads a big-endian unsigned integer of `count` bytes.
-    fn unsigned(&mut self, count: usize) -> Result<u64, Failure> {
+    fn unsigned(&mut self, count: usize) -> Result<u64, NativeError> {
         Ok(self.take(count)?.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)))
     }
 
-    fn signed(&mut self, count: u32) -> Result<Value, Failure> {
+    fn signed(&mut self, count: u32) -> Result<Value, NativeError> {
         let unused = 64 - 8 * count;
         let value = self.unsigned(usize::try_from(count).unwrap_or(8))?;
         Ok(Value::Number(number::from_integer((value << unused).cast_signed() >> unused)))
     }
 
-    fn length(&mut self, count: usize) -> Result<usize, Failure> {
+    fn length(&mut self, count: usize) -> Result<usize, NativeError> {
         Ok(usize::try_from(self.unsigned(count)?).unwrap_or(usize::MAX))
     }
 
-    fn text(&mut self, length: usize) -> Result<Value, Failure> {
+    fn text(&mut self, length: usize) -> Result<Value, NativeError> {
         Ok(Value::String(self.lua.create_string(self.take(length)?)?))
     }
 
-    fn value(&mut self) -> Result<Value, Failure> {
-        self.work.add(20)?;
+    fn value(&mut self) -> Result<Value, NativeError> {
+        self.work.charge_checked(20)?;
         let first = self.take(1)?.first().copied().unwrap_or(0xc0);
         let short = usize::from(first & 0x0f);
         match first {
@@ -267,11 +269,11 @@ impl<'a> Unpacker<'a> {
             0xdd => self.length(4).and_then(|length| self.array(length)),
             0xde => self.length(2).and_then(|length| self.map(length)),
             0xdf => self.length(4).and_then(|length| self.map(length)),
-            _ => Err(Failure::new("Bad data format in input.")),
+            _ => Err(NativeError::new("Bad data format in input.")),
         }
     }
 
-    fn array(&mut self, length: usize) -> Result<Value, Failure> {
+    fn array(&mut self, length: usize) -> Result<Value, NativeError> {
         self.descend()?;
         let table = self.lua.create_table()?;
         for index in 1..=length {
@@ -280,25 +282,25 @@ impl<'a> Unpacker<'a> {
                 value => table.raw_set(index, value)?,
             }
         }
-        self.levels -= 1;
+        self.depth -= 1;
         Ok(Value::Table(table))
     }
 
-    fn map(&mut self, length: usize) -> Result<Value, Failure> {
+    fn map(&mut self, length: usize) -> Result<Value, NativeError> {
         self.descend()?;
         let table = self.lua.create_table()?;
         for _ in 0..length {
             let (key, value) = (self.value()?, self.value()?);
             table.raw_set(key, value)?;
         }
-        self.levels -= 1;
+        self.depth -= 1;
         Ok(Value::Table(table))
     }
 
-    fn descend(&mut self) -> Result<(), Failure> {
-        self.levels += 1;
-        match self.levels > UNPACKED_LEVELS_MAX {
-            true => Err(Failure::new("stack overflow (too many nested values)")),
+    fn descend(&mut self) -> Result<(), NativeError> {
+        self.depth += 1;
+        match self.depth > UNPACK_DEPTH_MAX {
+            true => Err(NativeError::new("stack overflow (too many nested values)")),
             false => Ok(()),
         }
     }

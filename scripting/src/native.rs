@@ -8,7 +8,7 @@ use std::ptr;
 
 use mlua::{IntoLuaMulti, LightUserData, Lua, LuaString, MultiValue, Table, Value};
 
-use crate::fiber::{FUNCTION, SCRIPT};
+use crate::fiber::{FUNCTION_CHUNK_NAME, SCRIPT_CHUNK_NAME};
 use crate::meter::{Meter, Work};
 use crate::number;
 use crate::to_lua::error_table;
@@ -21,11 +21,11 @@ const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1)
 const ARGUMENT_WORK: usize = 20;
 
 /// Maximum number of stack frames searched for the script location of an error.
-const PLACE_LEVELS_MAX: usize = 64;
+const STACK_SEARCH_DEPTH_MAX: usize = 64;
 
 /// An error of a Rust function that a script has called.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum NativeError {
     /// A message, raised as a string that starts with the location of the call.
     Text(String),
     /// An error reply, raised as a table.
@@ -34,7 +34,7 @@ pub(crate) enum Failure {
     Stopped,
 }
 
-impl Failure {
+impl NativeError {
     pub(crate) fn new(text: impl Into<String>) -> Self {
         Self::Text(text.into())
     }
@@ -49,44 +49,44 @@ impl Failure {
         let (Self::Text(text) | Self::Reply { text, .. }) = &self else { return Err(self) };
         // Reserve the memory up front, because a protected call fails at the C stack limit.
         Meter::current(|meter| {
-            meter.prepaid(text.len(), || {
+            meter.with_reserved_heap(text.len(), || {
                 if let Self::Reply { is_from_command, .. } = self {
                     return Ok(error_table(lua, text, is_from_command)?);
                 }
-                let place =
+                let location =
                     caller(lua).map(|(source, line)| format!("{}:{line}: ", source.trim_start_matches('@')));
-                Ok(Value::String(lua.create_string(place.unwrap_or_default() + text)?))
+                Ok(Value::String(lua.create_string(location.unwrap_or_default() + text)?))
             })
         })
     }
 }
 
-impl Display for Failure {
-    fn fmt(&self, to: &mut Formatter<'_>) -> fmt::Result {
+impl Display for NativeError {
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Text(text) | Self::Reply { text, .. } => to.write_str(text),
-            Self::Stopped => to.write_str("the script was stopped"),
+            Self::Text(text) | Self::Reply { text, .. } => formatter.write_str(text),
+            Self::Stopped => formatter.write_str("the script was stopped"),
         }
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for NativeError {}
 
-impl From<mlua::Error> for Failure {
+impl From<mlua::Error> for NativeError {
     fn from(error: mlua::Error) -> Self {
-        Self::Text(short(&error))
+        Self::Text(error_message(&error))
     }
 }
 
 /// The chunk name and line number of the script's innermost stack frame.
-pub(crate) fn place(lua: &Lua) -> Option<(String, usize)> {
-    (1..PLACE_LEVELS_MAX).map_while(|level| lua.inspect_stack(level, line_of)).flatten().next()
+pub(crate) fn script_location(lua: &Lua) -> Option<(String, usize)> {
+    (1..STACK_SEARCH_DEPTH_MAX).map_while(|level| lua.inspect_stack(level, line_of)).flatten().next()
 }
 
 /// The script location that called the current function. Skips frames of the sandbox, and returns `None` if
 /// the caller is a C function.
 fn caller(lua: &Lua) -> Option<(String, usize)> {
-    (1..PLACE_LEVELS_MAX)
+    (1..STACK_SEARCH_DEPTH_MAX)
         .map_while(|level| {
             lua.inspect_stack(level, |frame| (frame.source().what != "C").then(|| line_of(frame)))?
         })
@@ -97,45 +97,48 @@ fn caller(lua: &Lua) -> Option<(String, usize)> {
 /// The chunk name and current line of `frame`, if it belongs to the script.
 fn line_of(frame: &mlua::debug::Debug<'_>) -> Option<(String, usize)> {
     let source = frame.source().source?;
-    let is_script = [SCRIPT, FUNCTION].contains(&&*source);
+    let is_script = [SCRIPT_CHUNK_NAME, FUNCTION_CHUNK_NAME].contains(&&*source);
     is_script.then(|| Some((source.into_owned(), frame.current_line()?))).flatten()
 }
 
 /// Converts `outcome` to the values that a function returns to Lua. An error is raised as soon as the
 /// function has returned.
-pub(crate) fn results(lua: &Lua, outcome: Result<impl IntoLuaMulti, Failure>) -> mlua::Result<MultiValue> {
+pub(crate) fn to_lua_results(
+    lua: &Lua,
+    outcome: Result<impl IntoLuaMulti, NativeError>,
+) -> mlua::Result<MultiValue> {
     match outcome {
         Ok(values) => values.into_lua_multi(lua),
-        Err(failure) => {
+        Err(native_error) => {
             Work::new().charge(500);
             // A stopped script executes no further instruction, so it never sees the nil.
-            let error = failure.into_value(lua).unwrap_or(Value::Nil);
+            let error = native_error.into_value(lua).unwrap_or(Value::Nil);
             Ok(MultiValue::from_vec(vec![error, Value::LightUserData(RAISE_MARKER)]))
         }
     }
 }
 
 /// The message of an error, without the context and traceback that `mlua` adds.
-pub(crate) fn short(error: &mlua::Error) -> String {
+pub(crate) fn error_message(error: &mlua::Error) -> String {
     match error {
         mlua::Error::SyntaxError { message, .. } => lossy(message.as_bytes()),
         mlua::Error::RuntimeError(text) | mlua::Error::MemoryError(text) => {
             lossy(text.split("\nstack traceback:").next().unwrap_or_default().as_bytes())
         }
-        mlua::Error::CallbackError { cause, .. } => short(cause),
+        mlua::Error::CallbackError { cause, .. } => error_message(cause),
         other => other.to_string(),
     }
 }
 
 /// Adds a function to `table`.
-pub(crate) fn add<R: IntoLuaMulti>(
+pub(crate) fn register<R: IntoLuaMulti>(
     lua: &Lua,
     table: &Table,
     name: &'static str,
-    function: impl Fn(&Arguments<'_>) -> Result<R, Failure> + 'static,
+    function: impl Fn(&Arguments<'_>) -> Result<R, NativeError> + 'static,
 ) -> mlua::Result<()> {
     let native = lua.create_function(move |lua, values: MultiValue| {
-        results(lua, function(&Arguments::new(lua, name, &values)))
+        to_lua_results(lua, function(&Arguments::new(lua, name, &values)))
     })?;
     table.raw_set(name, native)
 }
@@ -163,12 +166,12 @@ impl<'a> Arguments<'a> {
     }
 
     /// A string argument. A number is converted to a string.
-    pub(crate) fn text(&self, position: usize) -> Result<LuaString, Failure> {
-        self.optional_text(position)?.ok_or_else(|| self.expected(position, "string"))
+    pub(crate) fn text(&self, position: usize) -> Result<LuaString, NativeError> {
+        self.optional_text(position)?.ok_or_else(|| self.type_error(position, "string"))
     }
 
     /// Like [`Arguments::text`], but `None` for a value of another type.
-    pub(crate) fn optional_text(&self, position: usize) -> Result<Option<LuaString>, Failure> {
+    pub(crate) fn optional_text(&self, position: usize) -> Result<Option<LuaString>, NativeError> {
         match self.get(position) {
             Value::String(text) => Ok(Some(text.clone())),
             value => Ok(message_of(value).map(|digits| self.lua.create_string(digits)).transpose()?),
@@ -176,40 +179,40 @@ impl<'a> Arguments<'a> {
     }
 
     /// A numeric argument. A numeric string is converted to a number.
-    pub(crate) fn number(&self, position: usize) -> Result<f64, Failure> {
+    pub(crate) fn number(&self, position: usize) -> Result<f64, NativeError> {
         match self.get(position) {
             Value::Number(number) => Ok(*number),
             Value::Integer(number) => Ok(number::from_integer(*number)),
             value @ Value::String(_) => {
-                Work::new().add(0)?;
-                self.lua.coerce_number(value.clone())?.ok_or_else(|| self.expected(position, "number"))
+                Work::new().charge_checked(0)?;
+                self.lua.coerce_number(value.clone())?.ok_or_else(|| self.type_error(position, "number"))
             }
-            _ => Err(self.expected(position, "number")),
+            _ => Err(self.type_error(position, "number")),
         }
     }
 
     /// A numeric argument truncated to an integer, like `luaL_checkinteger`.
-    pub(crate) fn integer(&self, position: usize) -> Result<i64, Failure> {
+    pub(crate) fn integer(&self, position: usize) -> Result<i64, NativeError> {
         self.number(position).map(number::to_integer)
     }
 
-    pub(crate) fn optional_integer(&self, position: usize, default: i64) -> Result<i64, Failure> {
+    pub(crate) fn optional_integer(&self, position: usize, default: i64) -> Result<i64, NativeError> {
         if self.get(position).is_nil() { Ok(default) } else { self.integer(position) }
     }
 
     /// Lua's "bad argument" error.
-    pub(crate) fn wrong(&self, position: usize, what: &str) -> Failure {
-        Failure::Text(format!("bad argument #{position} to '{}' ({what})", self.name))
+    pub(crate) fn bad_argument(&self, position: usize, reason: &str) -> NativeError {
+        NativeError::Text(format!("bad argument #{position} to '{}' ({reason})", self.name))
     }
 
-    fn expected(&self, position: usize, kind: &str) -> Failure {
-        let given = self.values.get(position.wrapping_sub(1)).map_or("no value", kind_of);
-        self.wrong(position, &format!("{kind} expected, got {given}"))
+    fn type_error(&self, position: usize, kind: &str) -> NativeError {
+        let actual = self.values.get(position.wrapping_sub(1)).map_or("no value", type_name);
+        self.bad_argument(position, &format!("{kind} expected, got {actual}"))
     }
 }
 
 /// The type name that Lua's `type` returns.
-pub(crate) fn kind_of(value: &Value) -> &'static str {
+pub(crate) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Nil => "nil",
         Value::Boolean(_) => "boolean",

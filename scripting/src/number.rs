@@ -51,14 +51,14 @@ pub(crate) fn read(text: &[u8]) -> Option<(f64, usize)> {
     let is_negative = text.first() == Some(&b'-');
     let signed = |value: f64| if is_negative { -value } else { value };
     let unsigned = text.get(sign..)?;
-    let has_word =
-        |word: &[u8]| unsigned.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
-    for (word, value) in [(&b"infinity"[..], f64::INFINITY), (b"inf", f64::INFINITY), (b"nan", f64::NAN)] {
-        if has_word(word) {
-            return Some((signed(value), sign + word.len()));
+    let has_prefix =
+        |prefix: &[u8]| unsigned.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+    for (prefix, value) in [(&b"infinity"[..], f64::INFINITY), (b"inf", f64::INFINITY), (b"nan", f64::NAN)] {
+        if has_prefix(prefix) {
+            return Some((signed(value), sign + prefix.len()));
         }
     }
-    if has_word(b"0x")
+    if has_prefix(b"0x")
         && let Some((value, length)) = read_hexadecimal(unsigned.get(2..)?)
     {
         return Some((signed(value), sign + 2 + length));
@@ -133,14 +133,14 @@ pub(crate) fn format(number: f64, digits: usize) -> String {
     let precision = i32::try_from(digits).unwrap_or(i32::MAX);
     if exponent < -4 || exponent >= precision {
         let sign = if exponent < 0 { '-' } else { '+' };
-        return format!("{}e{sign}{:02}", without_zeros(mantissa), exponent.abs());
+        return format!("{}e{sign}{:02}", trim_trailing_zeros(mantissa), exponent.abs());
     }
     let decimals = usize::try_from(precision - 1 - exponent).unwrap_or(0);
-    without_zeros(&format!("{number:.decimals$}")).to_string()
+    trim_trailing_zeros(&format!("{number:.decimals$}")).to_string()
 }
 
 /// Removes the trailing zeros of a fraction.
-fn without_zeros(text: &str) -> &str {
+fn trim_trailing_zeros(text: &str) -> &str {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::{format, read, to_integer};
 
     #[test]
-    fn numbers_are_read_as_c_does() {
+    fn numbers_are_parsed_like_strtod() {
         for (text, expected) in [
             ("1.5e3x", Some((1500.0, 5))),
             ("-.5", Some((-0.5, 3))),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_written_as_c_does() {
+    fn numbers_are_formatted_like_printf() {
         for (number, digits, expected) in [
             (0.0, 17, "0"),
             (-0.0, 17, "-0"),

@@ -7,31 +7,31 @@ use mlua::{Lua, MultiValue, Value};
 
 use crate::memory::Buffer;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, Failure};
+use crate::native::{Arguments, NativeError};
 
 /// Maximum number of captures in a pattern (`LUA_MAXCAPTURES`).
 const CAPTURES_MAX: usize = 32;
 /// Maximum nesting depth of repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
-const LEVELS_MAX: usize = 200;
+const DEPTH_MAX: usize = 200;
 
 /// A plain search looks for this many bytes of the needle, and then compares the rest.
 const NEEDLE_HEAD_BYTES: usize = 1024;
 
 /// `string.find`.
-pub(crate) fn find(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
+pub(crate) fn find(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
     const SPECIAL: &[u8] = b"^$*+?.([%-";
-    let (subject, pattern) = (given.text(1)?, given.text(2)?);
+    let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = start(given, subject.len())?;
+    let from = start(args, subject.len())?;
     let work = Work::new();
-    let is_plain = !matches!(given.get(4), Value::Nil | Value::Boolean(false)) || {
-        let head = work.until_zero(&pattern);
-        work.span(head, |byte| !SPECIAL.contains(&byte))? == head.len()
+    let is_plain = !matches!(args.get(4), Value::Nil | Value::Boolean(false)) || {
+        let head = work.until_nul(&pattern);
+        work.prefix_len(head, |byte| !SPECIAL.contains(&byte))? == head.len()
     };
     if !is_plain {
         let mut matcher = Matcher::new(&subject, &pattern, true);
         return match matcher.search(from)? {
-            Some((start, end)) => matcher.results(given.lua, start, end),
+            Some((start, end)) => matcher.results(args.lua, start, end),
             None => Ok(MultiValue::from_vec(vec![Value::Nil])),
         };
     }
@@ -43,13 +43,13 @@ pub(crate) fn find(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
 }
 
 /// The first position of `needle`. Searches one slice at a time, so that the script can pause.
-fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>, Failure> {
+fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>, NativeError> {
     let head = needle.get(..NEEDLE_HEAD_BYTES).unwrap_or(needle);
     let mut at = 0;
     while let Some(rest) = subject.get(at..).filter(|rest| rest.len() >= needle.len()) {
         let window = rest.get(..SLICE_BYTES + head.len()).unwrap_or(rest);
         let found = memchr::memmem::find(window, head);
-        work.add(head.len() + found.unwrap_or(window.len()) / 4 + needle.len() / 16)?;
+        work.charge_checked(head.len() + found.unwrap_or(window.len()) / 4 + needle.len() / 16)?;
         match found {
             Some(offset) if rest.get(offset..).is_some_and(|rest| rest.starts_with(needle)) => {
                 return Ok(Some(at + offset));
@@ -62,45 +62,46 @@ fn find_plain(subject: &[u8], needle: &[u8], work: Work) -> Result<Option<usize>
 }
 
 /// `string.match`.
-pub(crate) fn first(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
-    let (subject, pattern) = (given.text(1)?, given.text(2)?);
+pub(crate) fn match_first(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
+    let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = start(given, subject.len())?;
+    let from = start(args, subject.len())?;
     let mut matcher = Matcher::new(&subject, &pattern, true);
     let Some((start, end)) = matcher.search(from)? else { return Ok(MultiValue::from_vec(vec![Value::Nil])) };
     let count = matcher.captures.len().max(1);
-    (0..count).map(|index| matcher.capture(given.lua, index, start, end)).collect()
+    (0..count).map(|index| matcher.capture(args.lua, index, start, end)).collect()
 }
 
 /// `search(subject, pattern, from, has_anchor)`, the basis of `gmatch` and `gsub`. Returns the first and last
 /// position of the next match, and its captures. A leading `^` is an anchor if `has_anchor`, and otherwise a
 /// literal.
-pub(crate) fn next(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
-    let (subject, pattern) = (given.text(1)?, given.text(2)?);
+pub(crate) fn search_next(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
+    let (subject, pattern) = (args.text(1)?, args.text(2)?);
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let from = usize::try_from(given.integer(3)? - 1).unwrap_or(usize::MAX);
-    let has_anchor = matches!(given.get(4), Value::Boolean(true));
+    let from = usize::try_from(args.integer(3)? - 1).unwrap_or(usize::MAX);
+    let has_anchor = matches!(args.get(4), Value::Boolean(true));
     let mut matcher = Matcher::new(&subject, &pattern, has_anchor);
     match matcher.search(from)? {
-        Some((start, end)) => matcher.results(given.lua, start, end),
+        Some((start, end)) => matcher.results(args.lua, start, end),
         None => Ok(MultiValue::new()),
     }
 }
 
 /// `string.gsub` with a string as the replacement.
-pub(crate) fn substitute(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
-    let (subject, pattern) = (given.text(1)?, given.text(2)?);
-    let by = given.optional_text(3)?.ok_or_else(|| given.wrong(3, "string/function/table expected"))?;
+pub(crate) fn substitute(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
+    let (subject, pattern) = (args.text(1)?, args.text(2)?);
+    let replacement =
+        args.optional_text(3)?.ok_or_else(|| args.bad_argument(3, "string/function/table expected"))?;
     let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-    let by = by.as_bytes();
-    let count_max = given.optional_integer(4, i64::MAX)?;
+    let replacement = replacement.as_bytes();
+    let count_max = args.optional_integer(4, i64::MAX)?;
     let mut matcher = Matcher::new(&subject, &pattern, true);
     let (mut out, mut at, mut count) = (Buffer::default(), 0, 0);
     while count < count_max {
         let Some((start, end)) = matcher.search(at)? else { break };
         count += 1;
         out.extend(subject.get(at..start).unwrap_or_default())?;
-        matcher.expand(&by, start, end, &mut out)?;
+        matcher.expand(&replacement, start, end, &mut out)?;
         at = end;
         if start == end {
             out.extend(subject.get(end..=end).unwrap_or_default())?;
@@ -111,12 +112,12 @@ pub(crate) fn substitute(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
         }
     }
     out.extend(subject.get(at..).unwrap_or_default())?;
-    Ok(MultiValue::from_vec(vec![Value::String(given.lua.create_string(&*out)?), Value::Integer(count)]))
+    Ok(MultiValue::from_vec(vec![Value::String(args.lua.create_string(&*out)?), Value::Integer(count)]))
 }
 
 /// Parses the third argument of `find` and `match`: the start position, counted from the end if negative.
-fn start(given: &Arguments<'_>, length: usize) -> Result<usize, Failure> {
-    let init = given.optional_integer(3, 1)?;
+fn start(args: &Arguments<'_>, length: usize) -> Result<usize, NativeError> {
+    let init = args.optional_integer(3, 1)?;
     let length = i64::try_from(length).unwrap_or(i64::MAX);
     let from = if init < 0 { length.saturating_add(init) } else { init - 1 };
     Ok(usize::try_from(from.clamp(0, length)).unwrap_or(0))
@@ -127,7 +128,7 @@ fn position(position: usize) -> Value {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum End {
+enum CaptureEnd {
     Open,
     /// `()`, which captures only a position.
     Position,
@@ -144,31 +145,31 @@ struct Matcher<'a> {
     pattern: &'a [u8],
     /// Whether the pattern began with `^`.
     is_anchored: bool,
-    captures: Vec<(usize, End)>,
-    levels: usize,
+    captures: Vec<(usize, CaptureEnd)>,
+    depth: usize,
     work: Work,
 }
 
-type Outcome = Result<Option<usize>, Failure>;
+type MatchResult = Result<Option<usize>, NativeError>;
 
 impl<'a> Matcher<'a> {
     fn new(subject: &'a [u8], pattern: &'a [u8], has_anchor: bool) -> Self {
         let work = Work::new();
         // A pattern ends at its first NUL byte. Patterns use `%z` to match one.
-        let pattern = work.until_zero(pattern);
+        let pattern = work.until_nul(pattern);
         let (pattern, is_anchored) = match pattern.strip_prefix(b"^") {
             Some(rest) if has_anchor => (rest, true),
             _ => (pattern, false),
         };
-        Self { subject, pattern, is_anchored, captures: Vec::new(), levels: 0, work }
+        Self { subject, pattern, is_anchored, captures: Vec::new(), depth: 0, work }
     }
 
     /// The first match that begins at or after `from`.
-    fn search(&mut self, from: usize) -> Result<Option<(usize, usize)>, Failure> {
+    fn search(&mut self, from: usize) -> Result<Option<(usize, usize)>, NativeError> {
         for start in from..=self.subject.len() {
             self.captures.clear();
-            self.levels = 0;
-            if let Some(end) = self.run(start, 0)? {
+            self.depth = 0;
+            if let Some(end) = self.match_from(start, 0)? {
                 return Ok(Some((start, end)));
             }
             if self.is_anchored {
@@ -183,23 +184,25 @@ impl<'a> Matcher<'a> {
     }
 
     /// Matches the pattern from offset `p` against the subject from offset `s`. Returns the end of the match.
-    fn run(&mut self, s: usize, p: usize) -> Outcome {
-        if self.levels >= LEVELS_MAX {
-            return Err(Failure::new("pattern too complex"));
+    fn match_from(&mut self, s: usize, p: usize) -> MatchResult {
+        if self.depth >= DEPTH_MAX {
+            return Err(NativeError::new("pattern too complex"));
         }
-        self.levels += 1;
-        let outcome = self.run_here(s, p);
-        self.levels -= 1;
+        self.depth += 1;
+        let outcome = self.match_loop(s, p);
+        self.depth -= 1;
         outcome
     }
 
-    fn run_here(&mut self, mut s: usize, mut p: usize) -> Outcome {
+    fn match_loop(&mut self, mut s: usize, mut p: usize) -> MatchResult {
         loop {
-            self.work.add(1)?;
+            self.work.charge_checked(1)?;
             match self.at(p) {
                 None => return Ok(Some(s)),
-                Some(b'(') if self.at(p + 1) == Some(b')') => return self.open(s, p + 2, End::Position),
-                Some(b'(') => return self.open(s, p + 1, End::Open),
+                Some(b'(') if self.at(p + 1) == Some(b')') => {
+                    return self.open(s, p + 2, CaptureEnd::Position);
+                }
+                Some(b'(') => return self.open(s, p + 1, CaptureEnd::Open),
                 Some(b')') => return self.close(s, p + 1),
                 Some(b'$') if p + 1 == self.pattern.len() => {
                     return Ok((s == self.subject.len()).then_some(s));
@@ -211,13 +214,13 @@ impl<'a> Matcher<'a> {
                 }
                 Some(b'%') if self.at(p + 1) == Some(b'f') => {
                     if self.at(p + 2) != Some(b'[') {
-                        return Err(Failure::new("missing '[' after '%f' in pattern"));
+                        return Err(NativeError::new("missing '[' after '%f' in pattern"));
                     }
                     let end = self.item_end(p + 2)?;
                     let before =
                         s.checked_sub(1).and_then(|before| self.subject.get(before)).copied().unwrap_or(0);
-                    let here = self.subject.get(s).copied().unwrap_or(0);
-                    if self.in_set(before, p + 2, end - 1) || !self.in_set(here, p + 2, end - 1) {
+                    let current = self.subject.get(s).copied().unwrap_or(0);
+                    if self.in_set(before, p + 2, end - 1) || !self.in_set(current, p + 2, end - 1) {
                         return Ok(None);
                     }
                     p = end;
@@ -233,18 +236,18 @@ impl<'a> Matcher<'a> {
             let end = self.item_end(p)?;
             match self.at(end) {
                 Some(b'?') => {
-                    if self.is_single(s, p, end)
-                        && let Some(found) = self.run(s + 1, end + 1)?
+                    if self.matches_single(s, p, end)
+                        && let Some(found) = self.match_from(s + 1, end + 1)?
                     {
                         return Ok(Some(found));
                     }
                     p = end + 1;
                 }
-                Some(b'*') => return self.most(s, p, end, 0),
-                Some(b'+') => return self.most(s, p, end, 1),
-                Some(b'-') => return self.fewest(s, p, end),
+                Some(b'*') => return self.match_greedy(s, p, end, 0),
+                Some(b'+') => return self.match_greedy(s, p, end, 1),
+                Some(b'-') => return self.match_lazy(s, p, end),
                 _ => {
-                    if !self.is_single(s, p, end) {
+                    if !self.matches_single(s, p, end) {
                         return Ok(None);
                     }
                     (s, p) = (s + 1, end);
@@ -253,14 +256,14 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn most(&mut self, s: usize, p: usize, end: usize, least: usize) -> Outcome {
+    fn match_greedy(&mut self, s: usize, p: usize, end: usize, count_min: usize) -> MatchResult {
         let mut count = 0;
-        while self.is_single(s + count, p, end) {
-            self.work.add(1)?;
+        while self.matches_single(s + count, p, end) {
+            self.work.charge_checked(1)?;
             count += 1;
         }
-        while count >= least {
-            if let Some(found) = self.run(s + count, end + 1)? {
+        while count >= count_min {
+            if let Some(found) = self.match_from(s + count, end + 1)? {
                 return Ok(Some(found));
             }
             let Some(fewer) = count.checked_sub(1) else { break };
@@ -269,55 +272,55 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    fn fewest(&mut self, mut s: usize, p: usize, end: usize) -> Outcome {
+    fn match_lazy(&mut self, mut s: usize, p: usize, end: usize) -> MatchResult {
         loop {
-            if let Some(found) = self.run(s, end + 1)? {
+            if let Some(found) = self.match_from(s, end + 1)? {
                 return Ok(Some(found));
             }
-            if !self.is_single(s, p, end) {
+            if !self.matches_single(s, p, end) {
                 return Ok(None);
             }
             s += 1;
         }
     }
 
-    fn open(&mut self, s: usize, p: usize, end: End) -> Outcome {
+    fn open(&mut self, s: usize, p: usize, end: CaptureEnd) -> MatchResult {
         if self.captures.len() >= CAPTURES_MAX {
-            return Err(Failure::new("too many captures"));
+            return Err(NativeError::new("too many captures"));
         }
         let count = self.captures.len();
         self.captures.push((s, end));
-        let found = self.run(s, p)?;
+        let found = self.match_from(s, p)?;
         if found.is_none() {
             self.captures.truncate(count);
         }
         Ok(found)
     }
 
-    fn close(&mut self, s: usize, p: usize) -> Outcome {
+    fn close(&mut self, s: usize, p: usize) -> MatchResult {
         let index = self
             .captures
             .iter()
-            .rposition(|(_, end)| *end == End::Open)
-            .ok_or_else(|| Failure::new("invalid pattern capture"))?;
-        self.set_end(index, End::At(s));
-        let found = self.run(s, p)?;
+            .rposition(|(_, end)| *end == CaptureEnd::Open)
+            .ok_or_else(|| NativeError::new("invalid pattern capture"))?;
+        self.set_end(index, CaptureEnd::At(s));
+        let found = self.match_from(s, p)?;
         if found.is_none() {
-            self.set_end(index, End::Open);
+            self.set_end(index, CaptureEnd::Open);
         }
         Ok(found)
     }
 
-    fn set_end(&mut self, index: usize, end: End) {
+    fn set_end(&mut self, index: usize, end: CaptureEnd) {
         if let Some(capture) = self.captures.get_mut(index) {
             capture.1 = end;
         }
     }
 
     /// `%bxy`, whose `x` is at `p`.
-    fn balanced(&self, s: usize, p: usize) -> Outcome {
+    fn balanced(&self, s: usize, p: usize) -> MatchResult {
         let (Some(open), Some(close)) = (self.at(p), self.at(p + 1)) else {
-            return Err(Failure::new("unbalanced pattern"));
+            return Err(NativeError::new("unbalanced pattern"));
         };
         let mut rest = self.subject.iter().enumerate().skip(s);
         if rest.next().is_none_or(|(_, first)| *first != open) {
@@ -325,7 +328,7 @@ impl<'a> Matcher<'a> {
         }
         let mut depth = 1_usize;
         for (position, byte) in rest {
-            self.work.add(1)?;
+            self.work.charge_checked(1)?;
             if *byte == close {
                 depth -= 1;
                 if depth == 0 {
@@ -339,23 +342,25 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%1` to `%9`, whose digit is at `p`.
-    fn back_reference(&self, s: usize, p: usize) -> Outcome {
+    fn back_reference(&self, s: usize, p: usize) -> MatchResult {
         let index = self.at(p).and_then(|digit| usize::from(digit).checked_sub(usize::from(b'1')));
         let (start, end) = match index.and_then(|index| self.captures.get(index)) {
-            Some((start, End::At(end))) => (start, end),
-            Some((_, End::Position)) => return Ok(None),
-            _ => return Err(Failure::new("invalid capture index")),
+            Some((start, CaptureEnd::At(end))) => (start, end),
+            Some((_, CaptureEnd::Position)) => return Ok(None),
+            _ => return Err(NativeError::new("invalid capture index")),
         };
         let captured = self.subject.get(*start..*end).unwrap_or_default();
-        self.work.add_bytes(captured.len())?;
-        let is_here = self.subject.get(s..).is_some_and(|rest| rest.starts_with(captured));
-        Ok(is_here.then_some(s + captured.len()))
+        self.work.charge_bytes(captured.len())?;
+        let is_match = self.subject.get(s..).is_some_and(|rest| rest.starts_with(captured));
+        Ok(is_match.then_some(s + captured.len()))
     }
 
     /// The end of the pattern item at `p`, which is a single character, a `%` escape, or a set.
-    fn item_end(&self, p: usize) -> Result<usize, Failure> {
+    fn item_end(&self, p: usize) -> Result<usize, NativeError> {
         match self.at(p) {
-            Some(b'%') if self.at(p + 1).is_none() => Err(Failure::new("malformed pattern (ends with '%')")),
+            Some(b'%') if self.at(p + 1).is_none() => {
+                Err(NativeError::new("malformed pattern (ends with '%')"))
+            }
             Some(b'%') => Ok(p + 2),
             Some(b'[') => {
                 let mut at = p + 1;
@@ -363,10 +368,10 @@ impl<'a> Matcher<'a> {
                     at += 1;
                 }
                 loop {
-                    self.work.add(1)?;
+                    self.work.charge_checked(1)?;
                     // The first character may be `]`.
                     match self.at(at) {
-                        None => return Err(Failure::new("malformed pattern (missing ']')")),
+                        None => return Err(NativeError::new("malformed pattern (missing ']')")),
                         Some(b'%') => at += 2,
                         Some(_) => at += 1,
                     }
@@ -380,11 +385,11 @@ impl<'a> Matcher<'a> {
     }
 
     /// Whether the subject's byte at `s` matches the pattern item from `p` to `end`.
-    fn is_single(&self, s: usize, p: usize, end: usize) -> bool {
+    fn matches_single(&self, s: usize, p: usize, end: usize) -> bool {
         let Some(byte) = self.subject.get(s).copied() else { return false };
         match self.at(p) {
             Some(b'.') => true,
-            Some(b'%') => self.at(p + 1).is_some_and(|class| is_of_class(byte, class)),
+            Some(b'%') => self.at(p + 1).is_some_and(|class| matches_class(byte, class)),
             Some(b'[') => self.in_set(byte, p, end - 1),
             other => other == Some(byte),
         }
@@ -399,19 +404,19 @@ impl<'a> Matcher<'a> {
         p += 1;
         while p < last {
             self.work.charge(1);
-            let Some(here) = self.at(p) else { break };
-            if here == b'%' {
-                if self.at(p + 1).is_some_and(|class| is_of_class(byte, class)) {
+            let Some(current) = self.at(p) else { break };
+            if current == b'%' {
+                if self.at(p + 1).is_some_and(|class| matches_class(byte, class)) {
                     return is_member;
                 }
                 p += 2;
             } else if self.at(p + 1) == Some(b'-') && p + 2 < last {
-                if self.at(p + 2).is_some_and(|high| (here..=high).contains(&byte)) {
+                if self.at(p + 2).is_some_and(|high| (current..=high).contains(&byte)) {
                     return is_member;
                 }
                 p += 3;
             } else {
-                if here == byte {
+                if current == byte {
                     return is_member;
                 }
                 p += 1;
@@ -422,20 +427,20 @@ impl<'a> Matcher<'a> {
 
     /// Capture `index` of the match from `start` to `end`. If the pattern has no captures, index 0 is the
     /// whole match.
-    fn captured(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, Failure> {
+    fn captured(&self, index: usize, start: usize, end: usize) -> Result<Capture<'a>, NativeError> {
         let (from, to) = match self.captures.get(index) {
-            Some((from, End::At(to))) => (*from, *to),
-            Some((from, End::Position)) => return Ok(Capture::Position(from + 1)),
-            Some((_, End::Open)) => return Err(Failure::new("unfinished capture")),
+            Some((from, CaptureEnd::At(to))) => (*from, *to),
+            Some((from, CaptureEnd::Position)) => return Ok(Capture::Position(from + 1)),
+            Some((_, CaptureEnd::Open)) => return Err(NativeError::new("unfinished capture")),
             None if index == 0 => (start, end),
-            None => return Err(Failure::new("invalid capture index")),
+            None => return Err(NativeError::new("invalid capture index")),
         };
         Ok(Capture::Text(self.subject.get(from..to).unwrap_or_default()))
     }
 
     /// [`Matcher::captured`] as a Lua value.
-    fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, Failure> {
-        self.work.add(20)?;
+    fn capture(&self, lua: &Lua, index: usize, start: usize, end: usize) -> Result<Value, NativeError> {
+        self.work.charge_checked(20)?;
         Ok(match self.captured(index, start, end)? {
             Capture::Text(text) => Value::String(lua.create_string(text)?),
             Capture::Position(at) => position(at),
@@ -443,28 +448,28 @@ impl<'a> Matcher<'a> {
     }
 
     /// The first and the last position of the match, and its captures.
-    fn results(&self, lua: &Lua, start: usize, end: usize) -> Result<MultiValue, Failure> {
+    fn results(&self, lua: &Lua, start: usize, end: usize) -> Result<MultiValue, NativeError> {
         let ends = [Ok(position(start + 1)), Ok(position(end))];
         let captures = (0..self.captures.len()).map(|index| self.capture(lua, index, start, end));
         ends.into_iter().chain(captures).collect()
     }
 
     /// Appends the replacement `text`, expanding `%0` to `%9`.
-    fn expand(&self, text: &[u8], start: usize, end: usize, to: &mut Buffer) -> Result<(), Failure> {
+    fn expand(&self, text: &[u8], start: usize, end: usize, out: &mut Buffer) -> Result<(), NativeError> {
         let mut bytes = text.iter();
         while let Some(byte) = bytes.next() {
-            self.work.add(2)?;
+            self.work.charge_checked(2)?;
             if *byte != b'%' {
-                to.push(*byte)?;
+                out.push(*byte)?;
                 continue;
             }
             match bytes.next().copied().unwrap_or(0) {
-                b'0' => to.extend(self.subject.get(start..end).unwrap_or_default())?,
+                b'0' => out.extend(self.subject.get(start..end).unwrap_or_default())?,
                 digit @ b'1'..=b'9' => match self.captured(usize::from(digit - b'1'), start, end)? {
-                    Capture::Text(text) => to.extend(text)?,
-                    Capture::Position(at) => to.extend(at.to_string().as_bytes())?,
+                    Capture::Text(text) => out.extend(text)?,
+                    Capture::Position(at) => out.extend(at.to_string().as_bytes())?,
                 },
-                other => to.push(other)?,
+                other => out.push(other)?,
             }
         }
         Ok(())
@@ -473,7 +478,7 @@ impl<'a> Matcher<'a> {
 
 /// Whether `byte` is in a character class such as `%a`, in the C locale. An uppercase letter negates its
 /// class, and any other character matches itself.
-fn is_of_class(byte: u8, class: u8) -> bool {
+fn matches_class(byte: u8, class: u8) -> bool {
     let is_member = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),

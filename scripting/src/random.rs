@@ -1,6 +1,6 @@
 //! `math.random` as in Redis: the `drand48` generator, which gives the same numbers on every machine.
 
-use crate::native::{Arguments, Failure};
+use crate::native::{Arguments, NativeError};
 use crate::number;
 
 /// 48 bits of state.
@@ -28,17 +28,17 @@ impl Random {
     }
 
     /// `math.random`: a fraction in [0, 1), or an integer between two bounds.
-    pub(crate) fn number(&mut self, given: &Arguments<'_>) -> Result<f64, Failure> {
+    pub(crate) fn number(&mut self, args: &Arguments<'_>) -> Result<f64, NativeError> {
         const MAX: i64 = i32::MAX as i64;
         let fraction = number::from_integer(self.next() % MAX) / number::from_integer(MAX);
-        let (low, high) = match given.len() {
+        let (low, high) = match args.len() {
             0 => return Ok(fraction),
-            1 => (1, given.integer(1)?),
-            2 => (given.integer(1)?, given.integer(2)?),
-            _ => return Err(Failure::new("wrong number of arguments")),
+            1 => (1, args.integer(1)?),
+            2 => (args.integer(1)?, args.integer(2)?),
+            _ => return Err(NativeError::new("wrong number of arguments")),
         };
         if low > high {
-            return Err(given.wrong(given.len(), "interval is empty"));
+            return Err(args.bad_argument(args.len(), "interval is empty"));
         }
         let (low, high) = (number::from_integer(low), number::from_integer(high));
         Ok((fraction * (high - low + 1.0)).floor() + low)
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_the_numbers_of_redis() {
+    fn a_seed_gives_the_same_numbers_as_in_redis() {
         let script = "math.randomseed(1234) return math.random(1e6) .. ' ' .. math.random(1e6)";
         assert_eq!(text(script), "740877 214535");
     }

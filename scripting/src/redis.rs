@@ -4,12 +4,12 @@
 use gyre_protocol::{Reply, Resp};
 use mlua::{Lua, MultiValue, Scope, Table, Value};
 
-use crate::interpreter::LogLevel;
-use crate::memory::Lease;
+use crate::interpreter::ScriptLogLevel;
+use crate::memory::BufferReservation;
 use crate::meter::{SLICE_BYTES, Work};
-use crate::native::{Arguments, Failure, lossy, results, truncated};
+use crate::native::{Arguments, NativeError, lossy, to_lua_results, truncated};
 use crate::number;
-use crate::run::Run;
+use crate::run::RunState;
 use crate::source::Sha;
 use crate::to_lua::{error_table, error_text, reply_bytes};
 
@@ -17,64 +17,64 @@ use crate::to_lua::{error_table, error_text, reply_bytes};
 /// with null if the script's user may not run that command.
 pub const ACL_CHECK: &[u8] = b"redis.acl_check_cmd";
 
-const LEVELS: [(&str, i64); 4] =
+const LOG_LEVELS: [(&str, i64); 4] =
     [("LOG_DEBUG", 0), ("LOG_VERBOSE", 1), ("LOG_NOTICE", 2), ("LOG_WARNING", 3)];
-const REPLICATIONS: [(&str, i64); 5] =
+const REPLICATION_FLAGS: [(&str, i64); 5] =
     [("REPL_NONE", 0), ("REPL_AOF", 1), ("REPL_SLAVE", 2), ("REPL_REPLICA", 2), ("REPL_ALL", 3)];
 
 /// Creates the `redis` table.
 pub(crate) fn library<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env Run<'env>,
+    run: &'env RunState<'env>,
     version: &str,
 ) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let adding = Adding { scope, run, table: &table };
-    adding.add("call", |run, given| call(run, given, None))?;
-    adding.add("pcall", |run, given| match call(run, given, None) {
-        Err(failure @ Failure::Reply { .. }) => failure.into_value(given.lua),
+    let registrar = Registrar { scope, run, table: &table };
+    registrar.register("call", |run, args| call(run, args, None))?;
+    registrar.register("pcall", |run, args| match call(run, args, None) {
+        Err(failure @ NativeError::Reply { .. }) => failure.into_value(args.lua),
         outcome => outcome,
     })?;
-    adding.add("sha1hex", sha1hex)?;
-    adding.add("error_reply", |_, given| match (given.len(), given.get(1)) {
+    registrar.register("sha1hex", sha1hex)?;
+    registrar.register("error_reply", |_, args| match (args.len(), args.get(1)) {
         (1, Value::String(text)) => {
-            Ok(error_table(given.lua, &lossy(&error_text(truncated(&text.as_bytes()))), false)?)
+            Ok(error_table(args.lua, &lossy(&error_text(truncated(&text.as_bytes()))), false)?)
         }
-        _ => Ok(error_table(given.lua, "ERR wrong number or type of arguments", false)?),
+        _ => Ok(error_table(args.lua, "ERR wrong number or type of arguments", false)?),
     })?;
-    adding.add("status_reply", |run, given| match (given.len(), given.get(1)) {
-        (1, Value::String(text)) => Ok(run.names.status(given.lua, text)?),
-        _ => Ok(error_table(given.lua, "ERR wrong number or type of arguments", false)?),
+    registrar.register("status_reply", |run, args| match (args.len(), args.get(1)) {
+        (1, Value::String(text)) => Ok(run.names.status(args.lua, text)?),
+        _ => Ok(error_table(args.lua, "ERR wrong number or type of arguments", false)?),
     })?;
-    adding.add("log", log)?;
-    adding.add("setresp", |run, given| {
-        only(given, "redis.setresp() requires one argument.")?;
-        run.set_resp(match integer(given, 1) {
+    registrar.register("log", log)?;
+    registrar.register("setresp", |run, args| {
+        expect_one_arg(args, "redis.setresp() requires one argument.")?;
+        run.set_resp(match integer(args, 1) {
             2 => Resp::Two,
             3 => Resp::Three,
-            _ => return Err(Failure::reply("RESP version must be 2 or 3.")),
+            _ => return Err(NativeError::reply("RESP version must be 2 or 3.")),
         });
         Ok(Value::Nil)
     })?;
     // A script's writes are committed together when it ends, so the replication mode has no effect.
-    adding.add("set_repl", |_, given| {
-        only(given, "redis.set_repl() requires two arguments.")?;
-        match integer(given, 1) {
+    registrar.register("set_repl", |_, args| {
+        expect_one_arg(args, "redis.set_repl() requires two arguments.")?;
+        match integer(args, 1) {
             0..=3 => Ok(Value::Nil),
-            _ => Err(Failure::reply(
+            _ => Err(NativeError::reply(
                 "Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.",
             )),
         }
     })?;
-    adding.add("replicate_commands", |_, _| Ok(Value::Boolean(true)))?;
-    adding.add("breakpoint", |_, _| Ok(Value::Boolean(false)))?;
-    adding.add("debug", |_, _| Ok(Value::Nil))?;
-    adding.add("acl_check_cmd", |run, given| {
-        let reply = call(run, given, Some(ACL_CHECK))?;
+    registrar.register("replicate_commands", |_, _| Ok(Value::Boolean(true)))?;
+    registrar.register("breakpoint", |_, _| Ok(Value::Boolean(false)))?;
+    registrar.register("debug", |_, _| Ok(Value::Nil))?;
+    registrar.register("acl_check_cmd", |run, args| {
+        let reply = call(run, args, Some(ACL_CHECK))?;
         Ok(Value::Boolean(!matches!(reply, Value::Nil | Value::Boolean(false))))
     })?;
-    for (name, value) in LEVELS.into_iter().chain(REPLICATIONS) {
+    for (name, value) in LOG_LEVELS.into_iter().chain(REPLICATION_FLAGS) {
         table.raw_set(name, value)?;
     }
     table.raw_set("REDIS_VERSION", version)?;
@@ -86,37 +86,37 @@ pub(crate) fn library<'scope, 'env>(
 pub(crate) fn math<'scope, 'env>(
     lua: &Lua,
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env Run<'env>,
+    run: &'env RunState<'env>,
 ) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    let adding = Adding { scope, run, table: &table };
-    adding.add("random", |run, given| run.random(given).map(Value::Number))?;
-    adding.add("randomseed", |run, given| {
-        run.seed(given.integer(1)?);
+    let registrar = Registrar { scope, run, table: &table };
+    registrar.register("random", |run, args| run.random(args).map(Value::Number))?;
+    registrar.register("randomseed", |run, args| {
+        run.seed(args.integer(1)?);
         Ok(Value::Nil)
     })?;
     Ok(table)
 }
 
 /// Registers functions that need the script's state in a Lua table.
-struct Adding<'a, 'scope, 'env> {
+struct Registrar<'a, 'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
-    run: &'env Run<'env>,
+    run: &'env RunState<'env>,
     table: &'a Table,
 }
 
-impl Adding<'_, '_, '_> {
-    fn add(
+impl Registrar<'_, '_, '_> {
+    fn register(
         &self,
         name: &'static str,
-        function: fn(&Run<'_>, &Arguments<'_>) -> Result<Value, Failure>,
+        function: fn(&RunState<'_>, &Arguments<'_>) -> Result<Value, NativeError>,
     ) -> mlua::Result<()> {
         let run = self.run;
         let native = self.scope.create_function(move |lua, mut values: MultiValue| {
             let outcome = function(run, &Arguments::new(lua, name, &values));
             // The result reuses the allocation of the arguments.
             values.clear();
-            results(
+            to_lua_results(
                 lua,
                 outcome.map(|value| {
                     values.push_back(value);
@@ -130,83 +130,87 @@ impl Adding<'_, '_, '_> {
 
 const NO_ARGUMENT: &str = "Please specify at least one argument for this redis lib call";
 
-fn only(given: &Arguments<'_>, otherwise: &str) -> Result<(), Failure> {
-    if given.len() == 1 { Ok(()) } else { Err(Failure::reply(otherwise)) }
+fn expect_one_arg(args: &Arguments<'_>, message: &str) -> Result<(), NativeError> {
+    if args.len() == 1 { Ok(()) } else { Err(NativeError::reply(message)) }
 }
 
 /// An integer argument, or 0 if it is not a number, as with `lua_tonumber`.
-fn integer(given: &Arguments<'_>, position: usize) -> i64 {
-    given.integer(position).unwrap_or(0)
+fn integer(args: &Arguments<'_>, position: usize) -> i64 {
+    args.integer(position).unwrap_or(0)
 }
 
-fn sha1hex(_: &Run<'_>, given: &Arguments<'_>) -> Result<Value, Failure> {
-    only(given, "wrong number of arguments")?;
-    let text = given.optional_text(1)?.map(|text| text.as_bytes());
+fn sha1hex(_: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
+    expect_one_arg(args, "wrong number of arguments")?;
+    let text = args.optional_text(1)?.map(|text| text.as_bytes());
     let slices = text.as_deref().unwrap_or_default().chunks(SLICE_BYTES);
-    let sha = Sha::of_slices(slices.map(|slice| Work::new().add(slice.len()).map(|()| slice)))?;
-    Ok(Value::String(given.lua.create_string(sha.to_string())?))
+    let sha = Sha::of_slices(slices.map(|slice| Work::new().charge_checked(slice.len()).map(|()| slice)))?;
+    Ok(Value::String(args.lua.create_string(sha.to_string())?))
 }
 
-fn log(run: &Run<'_>, given: &Arguments<'_>) -> Result<Value, Failure> {
-    if given.len() < 2 {
-        return Err(Failure::reply("redis.log() requires two arguments or more."));
+fn log(run: &RunState<'_>, args: &Arguments<'_>) -> Result<Value, NativeError> {
+    if args.len() < 2 {
+        return Err(NativeError::reply("redis.log() requires two arguments or more."));
     }
     let level =
-        given.integer(1).map_err(|_| Failure::reply("First argument must be a number (log level)."))?;
+        args.integer(1).map_err(|_| NativeError::reply("First argument must be a number (log level)."))?;
     let level = match level {
-        0 => LogLevel::Debug,
-        1 => LogLevel::Verbose,
-        2 => LogLevel::Notice,
-        3 => LogLevel::Warning,
-        _ => return Err(Failure::reply("Invalid debug level.")),
+        0 => ScriptLogLevel::Debug,
+        1 => ScriptLogLevel::Verbose,
+        2 => ScriptLogLevel::Notice,
+        3 => ScriptLogLevel::Warning,
+        _ => return Err(NativeError::reply("Invalid debug level.")),
     };
-    let words = (2..=given.len()).filter_map(|position| given.optional_text(position).transpose());
-    run.log(level, &words.collect::<Result<Vec<_>, _>>()?)?;
+    let parts = (2..=args.len()).filter_map(|position| args.optional_text(position).transpose());
+    run.log(level, &parts.collect::<Result<Vec<_>, _>>()?)?;
     Ok(Value::Nil)
 }
 
 /// Sends the command in `args` to the caller, with `prefix` before its name, and returns the reply. An error
 /// reply becomes an `Err`.
-fn call(run: &Run<'_>, given: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, Failure> {
+fn call(run: &RunState<'_>, args: &Arguments<'_>, prefix: Option<&[u8]>) -> Result<Value, NativeError> {
     let reply = {
-        let mut lease = Lease::default();
-        run.meter.call(words_of(given, prefix, &mut lease)?)?
+        let mut reservation = BufferReservation::default();
+        run.meter.call(command_args(args, prefix, &mut reservation)?)?
     };
     if let Reply::Error(text) = &reply {
         let text = lossy(&error_text(truncated(text.as_bytes())));
-        return Err(Failure::Reply { text, is_from_command: true });
+        return Err(NativeError::Reply { text, is_from_command: true });
     }
     if matches!(reply, Reply::Integer(_) | Reply::Null) {
         // These take no memory in Lua.
-        return Ok(run.names.value(given.lua, &reply, run.resp())?);
+        return Ok(run.names.value(args.lua, &reply, run.resp())?);
     }
     // The reply and its copy in Lua exist at the same time, also during pauses.
-    let (bytes, mut lease) = (reply_bytes(&reply), Lease::default());
-    lease.grow(bytes)?;
-    run.meter.prepaid(bytes, || Ok(run.names.value(given.lua, &reply, run.resp())?))
+    let (bytes, mut reservation) = (reply_bytes(&reply), BufferReservation::default());
+    reservation.grow(bytes)?;
+    run.meter.with_reserved_heap(bytes, || Ok(run.names.value(args.lua, &reply, run.resp())?))
 }
 
 /// Converts Lua arguments to command arguments, as Redis does.
-fn words_of(
-    given: &Arguments<'_>,
+fn command_args(
+    args: &Arguments<'_>,
     prefix: Option<&[u8]>,
-    lease: &mut Lease,
-) -> Result<Vec<Vec<u8>>, Failure> {
-    if given.len() == 0 {
-        return Err(Failure::reply(NO_ARGUMENT));
+    reservation: &mut BufferReservation,
+) -> Result<Vec<Vec<u8>>, NativeError> {
+    if args.len() == 0 {
+        return Err(NativeError::reply(NO_ARGUMENT));
     }
-    lease.grow(given.len() * size_of::<Vec<u8>>())?;
-    let mut words = Vec::with_capacity(given.len() + 1);
-    words.extend(prefix.map(<[u8]>::to_vec));
-    for value in given.values {
-        words.push(match value {
-            Value::String(text) => lease.copy(&text.as_bytes())?,
+    reservation.grow(args.len() * size_of::<Vec<u8>>())?;
+    let mut command = Vec::with_capacity(args.len() + 1);
+    command.extend(prefix.map(<[u8]>::to_vec));
+    for value in args.values {
+        command.push(match value {
+            Value::String(text) => reservation.copy(&text.as_bytes())?,
             Value::Integer(number) => number::format(number::from_integer(*number), 17).into_bytes(),
             Value::Number(number) => number::format(*number, 17).into_bytes(),
-            _ => return Err(Failure::reply("Lua redis lib command arguments must be strings or integers")),
+            _ => {
+                return Err(NativeError::reply(
+                    "Lua redis lib command arguments must be strings or integers",
+                ));
+            }
         });
     }
-    Ok(words)
+    Ok(command)
 }
 
 /// `7.4.0` as `0x00070400`.

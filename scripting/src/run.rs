@@ -6,24 +6,24 @@ use std::rc::Rc;
 use gyre_protocol::Resp;
 use mlua::{Lua, LuaString};
 
-use crate::fiber::{FUNCTION, SCRIPT};
-use crate::interpreter::{Call, Code, Log, LogLevel};
+use crate::fiber::{FUNCTION_CHUNK_NAME, SCRIPT_CHUNK_NAME};
+use crate::interpreter::{ScriptCall, ScriptCode, ScriptLogLevel, ScriptLogLine};
 use crate::json;
-use crate::memory::Lease;
+use crate::memory::BufferReservation;
 use crate::meter::Meter;
-use crate::native::{Arguments, Failure};
+use crate::native::{Arguments, NativeError};
 use crate::number;
 use crate::random::Random;
-use crate::to_lua::Names;
+use crate::to_lua::FieldNames;
 
 /// Maximum number of log lines per script, and their maximum total size.
-const LOGS_MAX: usize = 1000;
+const LOG_LINES_MAX: usize = 1000;
 const LOG_BYTES_MAX: usize = 1 << 20;
 
-pub(crate) struct Run<'y> {
+pub(crate) struct RunState<'y> {
     pub(crate) meter: &'y Meter<'y>,
     /// The names of the fields that replies have in Lua.
-    pub(crate) names: Names,
+    pub(crate) names: FieldNames,
     /// The script's `cjson` settings.
     pub(crate) json: Rc<Cell<json::Settings>>,
     resp: Cell<Resp>,
@@ -34,33 +34,33 @@ pub(crate) struct Run<'y> {
 
 #[derive(Default)]
 struct Logs {
-    lines: Vec<Log>,
+    lines: Vec<ScriptLogLine>,
     bytes: usize,
-    lease: Lease,
+    reservation: BufferReservation,
 }
 
-impl<'y> Run<'y> {
+impl<'y> RunState<'y> {
     pub(crate) fn new(lua: &Lua, meter: &'y Meter<'y>) -> mlua::Result<Self> {
         Ok(Self {
             meter,
-            names: Names::new(lua)?,
+            names: FieldNames::new(lua)?,
             json: Rc::default(),
             resp: Cell::new(Resp::Two),
             logs: RefCell::default(),
             random: RefCell::new(Random::new(0)),
-            chunk_name: Cell::new(SCRIPT),
+            chunk_name: Cell::new(SCRIPT_CHUNK_NAME),
         })
     }
 
     /// Resets the state for a new call.
-    pub(crate) fn begin(&self, call: &Call) {
+    pub(crate) fn begin(&self, call: &ScriptCall) {
         self.meter.begin(call.now_ms);
         self.resp.set(Resp::Two);
         self.random.replace(Random::new(call.seed));
         self.json.set(json::Settings::default());
         self.chunk_name.set(match call.code {
-            Code::Script(_) | Code::Check(_) => SCRIPT,
-            Code::Library(_) | Code::Function { .. } => FUNCTION,
+            ScriptCode::Script(_) | ScriptCode::Check(_) => SCRIPT_CHUNK_NAME,
+            ScriptCode::Library(_) | ScriptCode::Function { .. } => FUNCTION_CHUNK_NAME,
         });
     }
 
@@ -82,33 +82,33 @@ impl<'y> Run<'y> {
         number::seconds(self.meter.now_ms())
     }
 
-    pub(crate) fn random(&self, given: &Arguments<'_>) -> Result<f64, Failure> {
-        self.random.borrow_mut().number(given)
+    pub(crate) fn random(&self, args: &Arguments<'_>) -> Result<f64, NativeError> {
+        self.random.borrow_mut().number(args)
     }
 
     pub(crate) fn seed(&self, seed: i64) {
         self.random.replace(Random::seeded(seed));
     }
 
-    pub(crate) fn take_logs(&self) -> Vec<Log> {
+    pub(crate) fn take_logs(&self) -> Vec<ScriptLogLine> {
         self.logs.take().lines
     }
 
     /// Joins `parts` into a log line. A line that exceeds the limits is dropped before it is built.
-    pub(crate) fn log(&self, level: LogLevel, words: &[LuaString]) -> Result<(), Failure> {
+    pub(crate) fn log(&self, level: ScriptLogLevel, parts: &[LuaString]) -> Result<(), NativeError> {
         let mut logs = self.logs.borrow_mut();
-        let bytes = words.iter().map(|word| word.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);
-        if logs.lines.len() >= LOGS_MAX || logs.bytes + bytes > LOG_BYTES_MAX {
+        let bytes = parts.iter().map(|part| part.as_bytes().len() + 1).sum::<usize>().saturating_sub(1);
+        if logs.lines.len() >= LOG_LINES_MAX || logs.bytes + bytes > LOG_BYTES_MAX {
             return Ok(());
         }
-        logs.lease.grow(bytes)?;
+        logs.reservation.grow(bytes)?;
         logs.bytes += bytes;
         let mut text = Vec::with_capacity(bytes);
-        for (index, word) in words.iter().enumerate() {
+        for (index, part) in parts.iter().enumerate() {
             text.extend((index > 0).then_some(b' '));
-            text.extend_from_slice(&word.as_bytes());
+            text.extend_from_slice(&part.as_bytes());
         }
-        logs.lines.push(Log { level, text });
+        logs.lines.push(ScriptLogLine { level, text });
         Ok(())
     }
 }

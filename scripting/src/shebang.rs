@@ -9,9 +9,9 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// The flags that a script or function declares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Flags(u8);
+pub struct ScriptFlags(u8);
 
-impl Flags {
+impl ScriptFlags {
     /// The script calls no write commands.
     pub const NO_WRITES: Self = Self(1);
     /// The script may run when the server is out of memory.
@@ -32,8 +32,8 @@ impl Flags {
     ];
 
     /// The flag with this name.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::NAMES.iter().find(|(known, _)| *known == name).map(|(_, flag)| *flag)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::NAMES.iter().find(|(flag_name, _)| *flag_name == name).map(|(_, flag)| *flag)
     }
 
     /// The names of all flags that are set, as FUNCTION LIST shows them.
@@ -52,71 +52,71 @@ impl Flags {
     }
 }
 
-impl FromIterator<Flags> for Flags {
-    fn from_iter<I: IntoIterator<Item = Flags>>(flags: I) -> Self {
+impl FromIterator<ScriptFlags> for ScriptFlags {
+    fn from_iter<I: IntoIterator<Item = ScriptFlags>>(flags: I) -> Self {
         flags.into_iter().fold(Self::default(), Self::with)
     }
 }
 
 /// A script, split into its flags and its code.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Script<'a> {
+pub struct ParsedScript<'a> {
     /// `None` if the script has no shebang. Such a script behaves as in Redis versions before flags were
     /// introduced.
-    pub flags: Option<Flags>,
+    pub flags: Option<ScriptFlags>,
     /// The code to compile. It includes the newline that ends the shebang, which preserves line numbers.
     pub code: &'a [u8],
 }
 
 /// A library, split into its name and its code.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Library<'a> {
+pub struct ParsedLibrary<'a> {
     pub name: String,
     /// See [`ParsedScript::code`].
     pub code: &'a [u8],
 }
 
 /// Parses the shebang of a script. An error is the message without the `ERR` prefix.
-pub fn script(text: &[u8]) -> Result<Script<'_>, String> {
+pub fn script(text: &[u8]) -> Result<ParsedScript<'_>, String> {
     if !text.starts_with(b"#!") {
-        return Ok(Script { flags: None, code: text });
+        return Ok(ParsedScript { flags: None, code: text });
     }
     let (line, code) = first_line(text).ok_or("Invalid script shebang")?;
-    let words = split(line).filter(|words| !words.is_empty()).ok_or("Invalid engine in script shebang")?;
-    let mut flags = Flags::default();
-    for (index, word) in words.iter().enumerate() {
+    let tokens = split(line).filter(|tokens| !tokens.is_empty()).ok_or("Invalid engine in script shebang")?;
+    let mut flags = ScriptFlags::default();
+    for (index, token) in tokens.iter().enumerate() {
         if index == 0 {
-            if word != "#!lua" {
-                return Err(format!("Unexpected engine in script shebang: {word}"));
+            if token != "#!lua" {
+                return Err(format!("Unexpected engine in script shebang: {token}"));
             }
             continue;
         }
         let names =
-            word.strip_prefix("flags=").ok_or_else(|| format!("Unknown lua shebang option: {word}"))?;
+            token.strip_prefix("flags=").ok_or_else(|| format!("Unknown lua shebang option: {token}"))?;
         for name in names.split(',').filter(|_| !names.is_empty()) {
-            let flag = Flags::named(name);
+            let flag = ScriptFlags::from_name(name);
             flags = flags.with(flag.ok_or_else(|| format!("Unexpected flag in script shebang: {name}"))?);
         }
     }
-    Ok(Script { flags: Some(flags), code })
+    Ok(ParsedScript { flags: Some(flags), code })
 }
 
 /// Parses the shebang of a library. An error is the message without the `ERR` prefix.
-pub fn library(text: &[u8]) -> Result<Library<'_>, String> {
+pub fn library(text: &[u8]) -> Result<ParsedLibrary<'_>, String> {
     if !text.starts_with(b"#!") {
         return Err("Missing library metadata".to_string());
     }
     let (line, code) = first_line(text).ok_or("Invalid library metadata")?;
-    let words = split(line).filter(|words| !words.is_empty()).ok_or("Invalid library metadata")?;
+    let tokens = split(line).filter(|tokens| !tokens.is_empty()).ok_or("Invalid library metadata")?;
     let mut name = None;
-    for word in words.iter().skip(1) {
-        match word.split_at_checked(5) {
+    for token in tokens.iter().skip(1) {
+        match token.split_at_checked(5) {
             Some((key, value)) if key.eq_ignore_ascii_case("name=") => {
                 if name.replace(value.to_string()).is_some() {
                     return Err("Invalid metadata value, name argument was given multiple times".to_string());
                 }
             }
-            _ => return Err(format!("Invalid metadata value given: {word}")),
+            _ => return Err(format!("Invalid metadata value given: {token}")),
         }
     }
     let name = name.ok_or("Library name was not given")?;
@@ -127,11 +127,11 @@ pub fn library(text: &[u8]) -> Result<Library<'_>, String> {
                 .to_string(),
         );
     }
-    let engine = words.first().and_then(|word| word.strip_prefix("#!")).unwrap_or_default();
+    let engine = tokens.first().and_then(|token| token.strip_prefix("#!")).unwrap_or_default();
     if !engine.eq_ignore_ascii_case("lua") {
         return Err(format!("Engine '{engine}' not found"));
     }
-    Ok(Library { name, code })
+    Ok(ParsedLibrary { name, code })
 }
 
 /// Splits `text` before its first newline.
@@ -142,45 +142,47 @@ fn first_line(text: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Splits a line at whitespace. All or part of a token may be quoted. Returns `None` if a quote is not
 /// closed.
 fn split(line: &[u8]) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    let mut word: Option<Vec<u8>> = None;
+    let mut tokens = Vec::new();
+    let mut token: Option<Vec<u8>> = None;
     let mut quote = None;
     for byte in line {
         match (quote, byte) {
             (Some(open), byte) if open == *byte => quote = None,
             (None, b'"' | b'\'') => {
                 quote = Some(*byte);
-                word.get_or_insert_default();
+                token.get_or_insert_default();
             }
-            (None, byte) if byte.is_ascii_whitespace() => words.extend(word.take().map(|word| lossy(&word))),
-            _ => word.get_or_insert_default().push(*byte),
+            (None, byte) if byte.is_ascii_whitespace() => {
+                tokens.extend(token.take().map(|token| lossy(&token)));
+            }
+            _ => token.get_or_insert_default().push(*byte),
         }
     }
-    words.extend(word.take().map(|word| lossy(&word)));
-    quote.is_none().then_some(words)
+    tokens.extend(token.take().map(|token| lossy(&token)));
+    quote.is_none().then_some(tokens)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Flags, Script, library, script};
+    use super::{ParsedScript, ScriptFlags, library, script};
 
     #[test]
-    fn a_script_without_a_first_line_of_its_own_has_no_flags() {
-        assert_eq!(script(b"return 1"), Ok(Script { flags: None, code: b"return 1" }));
+    fn a_script_without_a_shebang_has_no_flags() {
+        assert_eq!(script(b"return 1"), Ok(ParsedScript { flags: None, code: b"return 1" }));
     }
 
     #[test]
-    fn flags_are_read_and_lines_keep_their_numbers() {
-        let flags = Flags::NO_WRITES.with(Flags::ALLOW_OOM);
+    fn flags_are_parsed_and_line_numbers_are_preserved() {
+        let flags = ScriptFlags::NO_WRITES.with(ScriptFlags::ALLOW_OOM);
         let text = b"#!lua flags=no-writes,allow-oom\nreturn 1";
-        assert_eq!(script(text), Ok(Script { flags: Some(flags), code: b"\nreturn 1" }));
+        assert_eq!(script(text), Ok(ParsedScript { flags: Some(flags), code: b"\nreturn 1" }));
         assert_eq!(flags.names().collect::<Vec<_>>(), ["no-writes", "allow-oom"]);
-        assert_eq!(script(b"#!lua\n").unwrap().flags, Some(Flags::default()));
-        assert_eq!(script(b"#!lua flags=\n").unwrap().flags, Some(Flags::default()));
+        assert_eq!(script(b"#!lua\n").unwrap().flags, Some(ScriptFlags::default()));
+        assert_eq!(script(b"#!lua flags=\n").unwrap().flags, Some(ScriptFlags::default()));
     }
 
     #[test]
-    fn errors_of_scripts_are_those_of_redis() {
+    fn script_errors_match_redis() {
         for (text, expected) in [
             ("#!lua", "Invalid script shebang"),
             ("#!not-lua\n", "Unexpected engine in script shebang: #!not-lua"),
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_libraries_are_those_of_redis() {
+    fn library_errors_match_redis() {
         assert_eq!(library(b"#!LUA name=lib_1\nx").unwrap().name, "lib_1");
         for (text, expected) in [
             ("return 1", "Missing library metadata"),

@@ -44,8 +44,8 @@ impl Sha {
 }
 
 impl Display for Sha {
-    fn fmt(&self, to: &mut Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(to, "{byte:02x}"))
+    fn fmt(&self, formatter: &mut Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
     }
 }
 
@@ -59,12 +59,12 @@ pub fn sha1hex(text: &[u8]) -> String {
 
 /// The source code of a script or a library. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct ScriptSource {
     text: Arc<[u8]>,
     sha: Sha,
 }
 
-impl Source {
+impl ScriptSource {
     /// Stores `text` and computes its SHA-1, by which later calls find the compiled script.
     pub fn new(text: impl Into<Arc<[u8]>>) -> Self {
         let text = text.into();
@@ -86,18 +86,18 @@ mod tests {
     use super::{Sha, sha1hex};
 
     #[test]
-    fn digests_are_those_of_redis() {
+    fn digests_match_redis() {
         assert_eq!(sha1hex(b""), "da39a3ee5e6b4b0d3255bfef95601890afd80709");
         assert_eq!(sha1hex(b"Pizza & Mandolino"), "74822d82031af7493c20eefa13bd07ec4fada82f");
     }
 
     #[test]
-    fn digests_are_read_in_either_case_and_nothing_else_is() {
+    fn parsing_accepts_only_40_hex_digits_of_either_case() {
         let sha = Sha::of(b"x");
         assert_eq!(Sha::parse(sha.to_string().as_bytes()), Some(sha));
         assert_eq!(Sha::parse(sha.to_string().to_uppercase().as_bytes()), Some(sha));
-        for wrong in [&b""[..], &[b'0'; 39], &[b'0'; 41], &[b'g'; 40], &[b'+'; 40], &[0xff; 40]] {
-            assert_eq!(Sha::parse(wrong), None);
+        for invalid in [&b""[..], &[b'0'; 39], &[b'0'; 41], &[b'g'; 40], &[b'+'; 40], &[0xff; 40]] {
+            assert_eq!(Sha::parse(invalid), None);
         }
     }
 }

@@ -4,7 +4,7 @@ use mlua::{Lua, MultiValue, Table, Value};
 
 use crate::memory::Buffer;
 use crate::meter::Work;
-use crate::native::{Arguments, Failure, add};
+use crate::native::{Arguments, NativeError, register};
 use crate::number;
 
 /// The longest integer, in bytes (`MAXINTSIZE`).
@@ -14,9 +14,9 @@ const RESULTS_MAX: usize = 7000;
 
 pub(crate) fn library(lua: &Lua) -> mlua::Result<Table> {
     let table = lua.create_table()?;
-    add(lua, &table, "pack", pack)?;
-    add(lua, &table, "unpack", unpack)?;
-    add(lua, &table, "size", size)?;
+    register(lua, &table, "pack", pack)?;
+    register(lua, &table, "unpack", unpack)?;
+    register(lua, &table, "size", size)?;
     Ok(table)
 }
 
@@ -31,7 +31,7 @@ struct Item {
 /// A parser for format strings.
 struct Format<'a> {
     rest: &'a [u8],
-    is_big: bool,
+    is_big_endian: bool,
     align: usize,
     work: Work,
 }
@@ -39,12 +39,12 @@ struct Format<'a> {
 impl<'a> Format<'a> {
     fn new(text: &'a [u8]) -> Self {
         let work = Work::new();
-        Self { rest: work.until_zero(text), is_big: false, align: 1, work }
+        Self { rest: work.until_nul(text), is_big_endian: false, align: 1, work }
     }
 
     /// The next item, which would begin at `position`.
-    fn next(&mut self, position: usize) -> Result<Option<Item>, Failure> {
-        self.work.add(10)?;
+    fn next(&mut self, position: usize) -> Result<Option<Item>, NativeError> {
+        self.work.charge_checked(10)?;
         let Some((letter, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
         let bytes = match letter {
@@ -56,7 +56,7 @@ impl<'a> Format<'a> {
             b'i' | b'I' => {
                 let bytes = self.number(4)?;
                 if bytes > INTEGER_BYTES_MAX {
-                    return Err(Failure::new(format!(
+                    return Err(NativeError::new(format!(
                         "integral size {bytes} is larger than limit of {INTEGER_BYTES_MAX}"
                     )));
                 }
@@ -74,25 +74,25 @@ impl<'a> Format<'a> {
     }
 
     /// Applies an option that has no value: byte order, alignment or a space.
-    fn control(&mut self, letter: u8, given: &Arguments<'_>) -> Result<(), Failure> {
+    fn control(&mut self, letter: u8, args: &Arguments<'_>) -> Result<(), NativeError> {
         match letter {
             b' ' => {}
-            b'>' => self.is_big = true,
-            b'<' => self.is_big = false,
+            b'>' => self.is_big_endian = true,
+            b'<' => self.is_big_endian = false,
             b'!' => {
                 let align = self.number(8)?;
                 if !align.is_power_of_two() {
-                    return Err(Failure::new(format!("alignment {align} is not a power of 2")));
+                    return Err(NativeError::new(format!("alignment {align} is not a power of 2")));
                 }
                 self.align = align;
             }
-            _ => return Err(given.wrong(1, &format!("invalid format option '{}'", char::from(letter)))),
+            _ => return Err(args.bad_argument(1, &format!("invalid format option '{}'", char::from(letter)))),
         }
         Ok(())
     }
 
-    fn number(&mut self, default: usize) -> Result<usize, Failure> {
-        let digits = self.work.span(self.rest, |byte| byte.is_ascii_digit())?;
+    fn number(&mut self, default: usize) -> Result<usize, NativeError> {
+        let digits = self.work.prefix_len(self.rest, |byte| byte.is_ascii_digit())?;
         if digits == 0 {
             return Ok(default);
         }
@@ -101,69 +101,71 @@ impl<'a> Format<'a> {
         let number = str::from_utf8(text).ok().and_then(|text| text.parse::<i32>().ok());
         number
             .and_then(|number| usize::try_from(number).ok())
-            .ok_or_else(|| Failure::new("integral size overflow"))
+            .ok_or_else(|| NativeError::new("integral size overflow"))
     }
 }
 
-fn pack(given: &Arguments<'_>) -> Result<Value, Failure> {
-    let text = given.text(1)?;
+fn pack(args: &Arguments<'_>) -> Result<Value, NativeError> {
+    let text = args.text(1)?;
     let text = text.as_bytes();
     let mut format = Format::new(&text);
     let mut buffer = Buffer::default();
     let mut position = 2;
     while let Some(Item { letter, bytes, padding }) = format.next(buffer.len())? {
-        let packed = buffer.spare(padding + INTEGER_BYTES_MAX)?;
+        let packed = buffer.reserve(padding + INTEGER_BYTES_MAX)?;
         packed.resize(packed.len() + padding, 0);
         match letter {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                put_integer(packed, given.number(position)?, bytes, format.is_big);
+                put_integer(packed, args.number(position)?, bytes, format.is_big_endian);
                 position += 1;
             }
             b'x' => packed.push(0),
             b'f' => {
-                let number = number::to_single(given.number(position)?);
-                packed.extend(if format.is_big { number.to_be_bytes() } else { number.to_le_bytes() });
+                let number = number::to_single(args.number(position)?);
+                packed.extend(if format.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
                 position += 1;
             }
             b'd' => {
-                let number = given.number(position)?;
-                packed.extend(if format.is_big { number.to_be_bytes() } else { number.to_le_bytes() });
+                let number = args.number(position)?;
+                packed.extend(if format.is_big_endian { number.to_be_bytes() } else { number.to_le_bytes() });
                 position += 1;
             }
             b'c' | b's' => {
-                let text = given.text(position)?;
+                let text = args.text(position)?;
                 position += 1;
                 let text = text.as_bytes();
                 let bytes = if bytes == 0 { text.len() } else { bytes };
-                buffer.extend(text.get(..bytes).ok_or_else(|| given.wrong(position, "string too short"))?)?;
+                buffer.extend(
+                    text.get(..bytes).ok_or_else(|| args.bad_argument(position, "string too short"))?,
+                )?;
                 if letter == b's' {
                     buffer.push(0)?;
                 }
             }
-            _ => format.control(letter, given)?,
+            _ => format.control(letter, args)?,
         }
     }
-    Ok(Value::String(given.lua.create_string(&*buffer)?))
+    Ok(Value::String(args.lua.create_string(&*buffer)?))
 }
 
-fn put_integer(to: &mut Vec<u8>, number: f64, bytes: usize, is_big: bool) {
+fn put_integer(out: &mut Vec<u8>, number: f64, bytes: usize, is_big_endian: bool) {
     let value = number::to_bits(number).to_le_bytes();
-    let little = value.into_iter().chain([0; INTEGER_BYTES_MAX]).take(bytes);
-    let start = to.len();
-    to.extend(little);
-    if is_big && let Some(added) = to.get_mut(start..) {
+    let little_endian = value.into_iter().chain([0; INTEGER_BYTES_MAX]).take(bytes);
+    let start = out.len();
+    out.extend(little_endian);
+    if is_big_endian && let Some(added) = out.get_mut(start..) {
         added.reverse();
     }
 }
 
-fn unpack(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
-    let (text, data) = (given.text(1)?, given.text(2)?);
+fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
+    let (text, data) = (args.text(1)?, args.text(2)?);
     let (text, data) = (text.as_bytes(), data.as_bytes());
-    let from = given.optional_integer(3, 1)?;
+    let from = args.optional_integer(3, 1)?;
     if from == 0 {
-        return Err(given.wrong(3, "offset must be 1 or greater"));
+        return Err(args.bad_argument(3, "offset must be 1 or greater"));
     }
-    let too_short = || given.wrong(2, "data string too short");
+    let too_short = || args.bad_argument(2, "data string too short");
     let mut position = usize::try_from(from).map_err(|_| too_short())? - 1;
     let mut format = Format::new(&text);
     let mut results = Vec::new();
@@ -172,22 +174,22 @@ fn unpack(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
         let rest = data.get(position..).ok_or_else(too_short)?;
         let item = rest.get(..bytes).ok_or_else(too_short)?;
         if results.len() >= RESULTS_MAX {
-            return Err(Failure::new("stack overflow (too many results)"));
+            return Err(NativeError::new("stack overflow (too many results)"));
         }
-        let in_order = || -> Vec<u8> {
-            if format.is_big { item.iter().rev().copied().collect() } else { item.to_vec() }
+        let little_endian_bytes = || -> Vec<u8> {
+            if format.is_big_endian { item.iter().rev().copied().collect() } else { item.to_vec() }
         };
         match letter {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                results.push(Value::Number(integer(&in_order(), letter.is_ascii_lowercase())));
+                results.push(Value::Number(integer(&little_endian_bytes(), letter.is_ascii_lowercase())));
             }
             b'x' => {}
             b'f' => {
-                let bytes = in_order().try_into().unwrap_or_default();
+                let bytes = little_endian_bytes().try_into().unwrap_or_default();
                 results.push(Value::Number(f64::from(f32::from_le_bytes(bytes))));
             }
             b'd' => {
-                let bytes = in_order().try_into().unwrap_or_default();
+                let bytes = little_endian_bytes().try_into().unwrap_or_default();
                 results.push(Value::Number(f64::from_le_bytes(bytes)));
             }
             b'c' => {
@@ -195,24 +197,24 @@ fn unpack(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
                     // The result before it is the length.
                     let length = match results.pop() {
                         Some(Value::Number(length)) => length,
-                        Some(value) => given.lua.coerce_number(value)?.unwrap_or(-1.0),
+                        Some(value) => args.lua.coerce_number(value)?.unwrap_or(-1.0),
                         None => -1.0,
                     };
                     if length < 0.0 {
-                        return Err(Failure::new("format 'c0' needs a previous size"));
+                        return Err(NativeError::new("format 'c0' needs a previous size"));
                     }
                     bytes = usize::try_from(number::to_integer(length)).map_err(|_| too_short())?;
                 }
                 let item = rest.get(..bytes).ok_or_else(too_short)?;
-                results.push(Value::String(given.lua.create_string(item)?));
+                results.push(Value::String(args.lua.create_string(item)?));
             }
             b's' => {
-                let length = Some(format.work.until_zero(rest).len()).filter(|length| *length < rest.len());
-                let length = length.ok_or_else(|| Failure::new("unfinished string in data"))?;
-                results.push(Value::String(given.lua.create_string(rest.get(..length).unwrap_or_default())?));
+                let length = Some(format.work.until_nul(rest).len()).filter(|length| *length < rest.len());
+                let length = length.ok_or_else(|| NativeError::new("unfinished string in data"))?;
+                results.push(Value::String(args.lua.create_string(rest.get(..length).unwrap_or_default())?));
                 bytes = length + 1;
             }
-            _ => format.control(letter, given)?,
+            _ => format.control(letter, args)?,
         }
         position += bytes;
     }
@@ -221,25 +223,25 @@ fn unpack(given: &Arguments<'_>) -> Result<MultiValue, Failure> {
 }
 
 /// Decodes a little-endian integer. Only the lowest eight bytes are used.
-fn integer(little: &[u8], is_signed: bool) -> f64 {
-    let value = little.iter().take(8).rev().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
+fn integer(little_endian: &[u8], is_signed: bool) -> f64 {
+    let value = little_endian.iter().take(8).rev().fold(0_u64, |value, byte| value << 8 | u64::from(*byte));
     if !is_signed {
         return number::from_unsigned(value);
     }
-    let unused = 64 - 8 * u32::try_from(little.len().clamp(1, 8)).unwrap_or(8);
+    let unused = 64 - 8 * u32::try_from(little_endian.len().clamp(1, 8)).unwrap_or(8);
     number::from_integer((value << unused).cast_signed() >> unused)
 }
 
-fn size(given: &Arguments<'_>) -> Result<Value, Failure> {
-    let text = given.text(1)?;
+fn size(args: &Arguments<'_>) -> Result<Value, NativeError> {
+    let text = args.text(1)?;
     let text = text.as_bytes();
     let mut format = Format::new(&text);
     let mut position = 0_usize;
     while let Some(Item { letter, bytes, padding }) = format.next(position)? {
         match letter {
-            b's' => return Err(given.wrong(1, "option 's' has no fixed size")),
-            b'c' if bytes == 0 => return Err(given.wrong(1, "option 'c0' has no fixed size")),
-            letter if !letter.is_ascii_alphanumeric() => format.control(letter, given)?,
+            b's' => return Err(args.bad_argument(1, "option 's' has no fixed size")),
+            b'c' if bytes == 0 => return Err(args.bad_argument(1, "option 'c0' has no fixed size")),
+            letter if !letter.is_ascii_alphanumeric() => format.control(letter, args)?,
             _ => {}
         }
         position = position.saturating_add(padding).saturating_add(bytes);

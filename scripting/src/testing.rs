@@ -2,21 +2,21 @@
 
 use gyre_protocol::{MemoryBudget, Reply};
 
-use crate::{Call, Code, Ended, Input, Interpreter, Source, Step};
+use crate::{Interpreter, ScriptCall, ScriptCode, ScriptInput, ScriptOutput, ScriptSource, ScriptStep};
 
 /// Runs `call` to completion. `handle_command` executes the commands that it calls.
 pub(crate) fn run(
     interpreter: Interpreter,
-    call: Call,
-    mut answer: impl FnMut(Vec<Vec<u8>>) -> Reply,
-) -> Ended {
+    call: ScriptCall,
+    mut handle_command: impl FnMut(Vec<Vec<u8>>) -> Reply,
+) -> ScriptOutput {
     let mut running = interpreter.begin(call);
-    let mut input = Input::GoOn;
+    let mut input = ScriptInput::Continue;
     for _ in 0..100_000 {
         match running.resume(input) {
-            Step::Call(words) => input = Input::Reply(answer(words)),
-            Step::Pause => input = Input::GoOn,
-            Step::Done(ended) => return *ended,
+            ScriptStep::Command(command) => input = ScriptInput::Reply(handle_command(command)),
+            ScriptStep::Pause => input = ScriptInput::Continue,
+            ScriptStep::Done(output) => return *output,
         }
     }
     panic!("the script did not finish");
@@ -27,8 +27,8 @@ pub(crate) fn interpreter() -> Interpreter {
 }
 
 /// A call of the script `text` with a key and an argument.
-pub(crate) fn script(text: &str) -> Call {
-    let mut call = Call::new(Code::Script(Source::new(text.as_bytes())));
+pub(crate) fn script(text: &str) -> ScriptCall {
+    let mut call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(text.as_bytes())));
     call.keys = vec![b"key".to_vec()];
     call.arguments = vec![b"argument".to_vec()];
     call

@@ -8,7 +8,7 @@ use crate::native::lossy;
 use crate::number;
 
 /// The field names that identify reply types in Lua tables, interned once per interpreter.
-pub(crate) struct Names {
+pub(crate) struct FieldNames {
     pub(crate) ok: LuaString,
     pub(crate) err: LuaString,
     pub(crate) double: LuaString,
@@ -20,7 +20,7 @@ pub(crate) struct Names {
     pub(crate) set: LuaString,
 }
 
-impl Names {
+impl FieldNames {
     pub(crate) fn new(lua: &Lua) -> mlua::Result<Self> {
         let name = |name: &str| lua.create_string(name);
         Ok(Self {
@@ -38,65 +38,65 @@ impl Names {
 
     /// A status reply.
     pub(crate) fn status(&self, lua: &Lua, text: &LuaString) -> mlua::Result<Value> {
-        single(lua, &self.ok, text)
+        single_field_table(lua, &self.ok, text)
     }
 
     /// Converts `reply` to the result of `redis.call`, in the RESP version that the script has selected.
     ///
     /// The recursion is safe, because command replies nest only a few levels deep.
     pub(crate) fn value(&self, lua: &Lua, reply: &Reply, resp: Resp) -> mlua::Result<Value> {
-        Work::new().add(20).map_err(mlua::Error::external)?;
+        Work::new().charge_checked(20).map_err(mlua::Error::external)?;
         let text = |bytes: &[u8]| Ok(Value::String(lua.create_string(bytes)?));
-        let is_old = resp == Resp::Two;
+        let is_resp2 = resp == Resp::Two;
         match reply {
-            Reply::Ok => single(lua, &self.ok, lua.create_string("OK")?),
-            Reply::Simple(line) => single(lua, &self.ok, lua.create_string(line.as_bytes())?),
+            Reply::Ok => single_field_table(lua, &self.ok, lua.create_string("OK")?),
+            Reply::Simple(line) => single_field_table(lua, &self.ok, lua.create_string(line.as_bytes())?),
             Reply::Error(line) => error_table(lua, &lossy(&error_text(line.as_bytes())), true),
             Reply::Integer(value) => Ok(Value::Number(number::from_integer(*value))),
             // `Raw` holds a reply that another node has encoded. Commands that a script calls never return
             // it.
             Reply::Bulk(bytes) | Reply::Raw(bytes) => text(bytes),
-            Reply::Null | Reply::NullArray if is_old => Ok(Value::Boolean(false)),
+            Reply::Null | Reply::NullArray if is_resp2 => Ok(Value::Boolean(false)),
             Reply::Null | Reply::NullArray => Ok(Value::Nil),
-            Reply::Array(items) | Reply::Push(items) | Reply::Several(items) => {
+            Reply::Array(items) | Reply::Push(items) | Reply::Multiple(items) => {
                 self.sequence(lua, items, resp)
             }
-            Reply::Set(items) if is_old => self.sequence(lua, items, resp),
+            Reply::Set(items) if is_resp2 => self.sequence(lua, items, resp),
             Reply::Set(items) => {
                 let set = lua.create_table_with_capacity(0, items.len())?;
                 for item in items {
                     set_unless_nil(&set, self.value(lua, item, resp)?, true)?;
                 }
-                single(lua, &self.set, set)
+                single_field_table(lua, &self.set, set)
             }
-            Reply::Map(pairs) if is_old => self.flat(lua, pairs, resp),
-            Reply::ByKey(pairs) if is_old => self.nested(lua, pairs, resp),
+            Reply::Map(pairs) if is_resp2 => self.flat(lua, pairs, resp),
+            Reply::ByKey(pairs) if is_resp2 => self.nested(lua, pairs, resp),
             Reply::Map(pairs) | Reply::ByKey(pairs) => {
                 let map = lua.create_table_with_capacity(0, pairs.len())?;
                 for (key, value) in pairs {
                     set_unless_nil(&map, self.value(lua, key, resp)?, self.value(lua, value, resp)?)?;
                 }
-                single(lua, &self.map, map)
+                single_field_table(lua, &self.map, map)
             }
-            Reply::Pairs(pairs) if is_old => self.flat(lua, pairs, resp),
+            Reply::Pairs(pairs) if is_resp2 => self.flat(lua, pairs, resp),
             Reply::Pairs(pairs) => self.nested(lua, pairs, resp),
-            Reply::Double(value) if is_old => text(double::format(*value).as_bytes()),
-            Reply::Double(value) => single(lua, &self.double, *value),
-            Reply::Decimal(digits) if is_old => text(digits),
+            Reply::Double(value) if is_resp2 => text(double::format(*value).as_bytes()),
+            Reply::Double(value) => single_field_table(lua, &self.double, *value),
+            Reply::Decimal(digits) if is_resp2 => text(digits),
             Reply::Decimal(digits) => {
                 let value = str::from_utf8(digits).ok().and_then(|digits| digits.parse::<f64>().ok());
-                single(lua, &self.double, value.unwrap_or(f64::NAN))
+                single_field_table(lua, &self.double, value.unwrap_or(f64::NAN))
             }
-            Reply::Boolean(value) if is_old => Ok(Value::Integer(i64::from(*value))),
+            Reply::Boolean(value) if is_resp2 => Ok(Value::Integer(i64::from(*value))),
             Reply::Boolean(value) => Ok(Value::Boolean(*value)),
-            Reply::BigNumber(digits) if is_old => text(digits.as_bytes()),
-            Reply::BigNumber(digits) => single(lua, &self.big_number, lua.create_string(digits)?),
-            Reply::Verbatim { text: bytes, .. } if is_old => text(bytes),
+            Reply::BigNumber(digits) if is_resp2 => text(digits.as_bytes()),
+            Reply::BigNumber(digits) => single_field_table(lua, &self.big_number, lua.create_string(digits)?),
+            Reply::Verbatim { text: bytes, .. } if is_resp2 => text(bytes),
             Reply::Verbatim { format, text: bytes } => {
                 let verbatim = lua.create_table_with_capacity(0, 2)?;
                 verbatim.raw_set(&self.string, lua.create_string(bytes)?)?;
                 verbatim.raw_set(&self.format, lua.create_string(format)?)?;
-                single(lua, &self.verbatim_string, verbatim)
+                single_field_table(lua, &self.verbatim_string, verbatim)
             }
         }
     }
@@ -111,10 +111,10 @@ impl Names {
 
     fn nested(&self, lua: &Lua, pairs: &[(Reply, Reply)], resp: Resp) -> mlua::Result<Value> {
         let table = lua.create_table_with_capacity(pairs.len(), 0)?;
-        for (index, (one, other)) in pairs.iter().enumerate() {
+        for (index, (first, second)) in pairs.iter().enumerate() {
             let pair = lua.create_table_with_capacity(2, 0)?;
-            pair.raw_set(1, self.value(lua, one, resp)?)?;
-            pair.raw_set(2, self.value(lua, other, resp)?)?;
+            pair.raw_set(1, self.value(lua, first, resp)?)?;
+            pair.raw_set(2, self.value(lua, second, resp)?)?;
             table.raw_set(index + 1, pair)?;
         }
         Ok(Value::Table(table))
@@ -145,12 +145,15 @@ pub(crate) fn reply_bytes(reply: &Reply) -> usize {
             Reply::Decimal(bytes) | Reply::Verbatim { text: bytes, .. } => TABLE_BYTES + bytes.len(),
             Reply::Simple(line) | Reply::Error(line) => TABLE_BYTES + line.len(),
             Reply::BigNumber(digits) => TABLE_BYTES + digits.len(),
-            Reply::Array(items) | Reply::Push(items) | Reply::Several(items) | Reply::Set(items) => {
+            Reply::Array(items) | Reply::Push(items) | Reply::Multiple(items) | Reply::Set(items) => {
                 TABLE_BYTES + items.iter().map(reply_bytes).sum::<usize>()
             }
             Reply::Map(pairs) | Reply::Pairs(pairs) | Reply::ByKey(pairs) => {
                 TABLE_BYTES
-                    + pairs.iter().map(|(one, other)| reply_bytes(one) + reply_bytes(other)).sum::<usize>()
+                    + pairs
+                        .iter()
+                        .map(|(first, second)| reply_bytes(first) + reply_bytes(second))
+                        .sum::<usize>()
             }
         }
 }
@@ -167,7 +170,7 @@ pub(crate) fn error_table(lua: &Lua, text: &str, is_from_command: bool) -> mlua:
 }
 
 /// A table with one field.
-fn single(lua: &Lua, name: &LuaString, value: impl mlua::IntoLua) -> mlua::Result<Value> {
+fn single_field_table(lua: &Lua, name: &LuaString, value: impl mlua::IntoLua) -> mlua::Result<Value> {
     let table = lua.create_table_with_capacity(0, 1)?;
     table.raw_set(name, value)?;
     Ok(Value::Table(table))
@@ -192,9 +195,9 @@ pub(crate) fn error_text(text: &[u8]) -> Vec<u8> {
     };
     let is_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
     let rest = rest.strip_prefix(b" ").unwrap_or(rest);
-    let begin = rest.iter().position(|byte| !is_break(byte)).unwrap_or(rest.len());
-    let end = rest.iter().rposition(|byte| !is_break(byte)).map_or(begin, |last| last + 1);
-    [code, b" ", rest.get(begin..end).unwrap_or_default()].concat()
+    let start = rest.iter().position(|byte| !is_break(byte)).unwrap_or(rest.len());
+    let end = rest.iter().rposition(|byte| !is_break(byte)).map_or(start, |last| last + 1);
+    [code, b" ", rest.get(start..end).unwrap_or_default()].concat()
 }
 
 #[cfg(test)]
@@ -203,7 +206,7 @@ mod tests {
 
     #[test]
     fn errors_get_a_code_when_they_have_none() {
-        for (given, expected) in [
+        for (input, expected) in [
             ("-MY_ERR custom msg", "MY_ERR custom msg"),
             ("MY_ERR custom msg", "MY_ERR custom msg"),
             ("oops", "ERR oops"),
@@ -211,7 +214,7 @@ mod tests {
             ("WRONGTYPE two\r\n", "WRONGTYPE two"),
             ("", "ERR "),
         ] {
-            assert_eq!(error_text(given.as_bytes()), expected.as_bytes(), "{given:?}");
+            assert_eq!(error_text(input.as_bytes()), expected.as_bytes(), "{input:?}");
         }
     }
 }

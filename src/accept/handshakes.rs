@@ -14,86 +14,88 @@ use tokio::runtime::{Builder, Handle};
 use tokio_rustls::rustls::{Error, InvalidMessage};
 use tokio_rustls::{TlsAcceptor, TlsStream, server};
 
-use crate::net::Moving;
-use crate::tls::{Credentials, Files};
+use crate::net::DetachedStream;
+use crate::tls::{TlsCredentials, TlsFileState};
 use crate::worker::node::Node;
-use crate::worker::shell::Pace;
+use crate::worker::shell::LogLimiter;
 
 /// Timeout of a TLS handshake.
-const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the certificate files are polled for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Performs the TLS handshakes of one listener.
-pub struct Greeter {
+pub struct TlsHandshaker {
     node: Arc<Node>,
     runtime: Handle,
-    lines: Arc<Mutex<Pace>>,
-    acceptor: fn(&Credentials) -> Option<&TlsAcceptor>,
+    log_limiter: Arc<Mutex<LogLimiter>>,
+    acceptor: fn(&TlsCredentials) -> Option<&TlsAcceptor>,
 }
 
 /// Starts the TLS thread, which runs until the process exits, and returns a handle to its runtime.
 pub fn start(node: &Arc<Node>) -> io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (handle, node) = (runtime.handle().clone(), Arc::clone(node));
-    thread::Builder::new().name("gyre-tls".into()).spawn(move || runtime.block_on(watch(&node)))?;
+    thread::Builder::new()
+        .name("gyre-tls".into())
+        .spawn(move || runtime.block_on(watch_certificates(&node)))?;
     Ok(handle)
 }
 
-impl Greeter {
+impl TlsHandshaker {
     /// Creates a handshaker that runs on `runtime`. `acceptor` selects the listener's TLS acceptor from the
     /// current credentials.
     pub fn new(
         node: &Arc<Node>,
         runtime: &Handle,
-        acceptor: fn(&Credentials) -> Option<&TlsAcceptor>,
-    ) -> Greeter {
+        acceptor: fn(&TlsCredentials) -> Option<&TlsAcceptor>,
+    ) -> TlsHandshaker {
         let (node, runtime) = (Arc::clone(node), runtime.clone());
-        Greeter { node, runtime, lines: Arc::default(), acceptor }
+        TlsHandshaker { node, runtime, log_limiter: Arc::default(), acceptor }
     }
 
     /// Performs the handshake on `socket` and passes the connection to `hand_off`. If `error_reply` is set,
     /// sends that error and closes the connection instead.
-    pub fn greet(
+    pub fn handshake(
         &self,
         socket: StdTcpStream,
-        refusal: Option<String>,
-        hand_over: impl FnOnce(Moving) + Send + 'static,
+        error_reply: Option<String>,
+        hand_off: impl FnOnce(DetachedStream) + Send + 'static,
     ) {
         let credentials = self.node.tls.load();
         let acceptor = credentials.as_deref().and_then(self.acceptor).cloned();
-        let lines = Arc::clone(&self.lines);
+        let log_limiter = Arc::clone(&self.log_limiter);
         self.runtime.spawn(async move {
             let (Some(acceptor), Ok(from)) = (acceptor, socket.peer_addr()) else { return };
-            let greeting = tokio::time::timeout(HANDSHAKE_TIME_MAX, greet(&acceptor, socket));
-            match (greeting.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), refusal) {
-                (Ok(stream), None) => hand_over(Moving::Tls(Box::new(TlsStream::Server(stream)))),
-                (Ok(mut stream), Some(refusal)) => {
+            let pending = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(&acceptor, socket));
+            match (pending.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())), error_reply) {
+                (Ok(stream), None) => hand_off(DetachedStream::Tls(Box::new(TlsStream::Server(stream)))),
+                (Ok(mut stream), Some(error_reply)) => {
                     // Best effort: the connection is closed either way.
-                    let farewell = async {
-                        stream.write_all(refusal.as_bytes()).await?;
+                    let send_error = async {
+                        stream.write_all(error_reply.as_bytes()).await?;
                         stream.shutdown().await
                     };
-                    let _ = tokio::time::timeout(HANDSHAKE_TIME_MAX, farewell).await;
+                    let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, send_error).await;
                 }
-                (Err(error), _) => tell(&error, from, &lines),
+                (Err(error), _) => log_failure(&error, from, &log_limiter),
             }
         });
     }
 }
 
-async fn greet(acceptor: &TlsAcceptor, socket: StdTcpStream) -> io::Result<server::TlsStream<TcpStream>> {
+async fn handshake(acceptor: &TlsAcceptor, socket: StdTcpStream) -> io::Result<server::TlsStream<TcpStream>> {
     acceptor.accept(TcpStream::from_std(socket)?).await
 }
 
 /// Logs a failed handshake, subject to rate limiting.
-fn tell(error: &io::Error, from: SocketAddr, lines: &Mutex<Pace>) {
-    let why = match error.get_ref().and_then(|error| error.downcast_ref()) {
+fn log_failure(error: &io::Error, from: SocketAddr, log_limiter: &Mutex<LogLimiter>) {
+    let reason = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
             "the other side does not use TLS".to_string()
         }
         _ if error.kind() == io::ErrorKind::TimedOut => {
-            format!("the handshake took longer than {} s", HANDSHAKE_TIME_MAX.as_secs())
+            format!("the handshake took longer than {} s", HANDSHAKE_TIMEOUT.as_secs())
         }
         // Port probes and TCP health checks cause this constantly.
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -101,32 +103,32 @@ fn tell(error: &io::Error, from: SocketAddr, lines: &Mutex<Pace>) {
         }
         _ => error.to_string(),
     };
-    if lines.lock().may_pass() {
-        tracing::warn!(%from, why, "rejected a connection: the TLS handshake failed");
+    if log_limiter.lock().allow() {
+        tracing::warn!(%from, reason, "rejected a connection: the TLS handshake failed");
     }
 }
 
 /// Reloads the certificates whenever their files change.
-async fn watch(node: &Node) {
-    let (mut seen, mut refused) = (None, None);
+async fn watch_certificates(node: &Node) {
+    let (mut previous, mut rejected) = (None, None);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let config = node.config.load_full();
-        let files = Files::of(&config);
+        let files = TlsFileState::of(&config);
         let is_new = node.tls.load().is_none_or(|credentials| credentials.files != files);
         // Wait until the files are unchanged for one poll: they may still be being written.
-        if is_new && seen.as_ref() == Some(&files) && refused.as_ref() != Some(&files) {
-            match Credentials::read(&config) {
+        if is_new && previous.as_ref() == Some(&files) && rejected.as_ref() != Some(&files) {
+            match TlsCredentials::read(&config) {
                 Ok(credentials) => {
                     node.tls.replace(credentials);
                     tracing::info!("reloaded the TLS certificates: new connections use them");
                 }
                 Err(error) => {
                     tracing::error!(%error, "cannot load the changed TLS certificates: the previous ones remain in use");
-                    refused = Some(files.clone());
+                    rejected = Some(files.clone());
                 }
             }
         }
-        seen = Some(files);
+        previous = Some(files);
     }
 }

@@ -3,43 +3,43 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use gyre_cluster::channels::Kind;
-use gyre_cluster::tracking::Outdated;
+use gyre_cluster::pubsub::SubscriptionKind;
+use gyre_cluster::tracking::Invalidation;
 use gyre_protocol::{Args, Reply};
 
-use crate::client::acl::{Origin, User, Users, authorize};
+use crate::client::acl::{CommandOrigin, User, Users, authorize};
 use crate::client::commands::Arguments;
 use crate::client::commands::client::line;
 use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
 use crate::client::table::{self, Command};
 use crate::config::Config;
-use crate::worker::Turn;
+use crate::worker::Tick;
 use crate::worker::node::Node;
 
-/// The error for a command that may add data while the node [exceeds `max-data`](Node::is_overweight).
-pub const OVERWEIGHT: &str = "OOM command not allowed when used data > 'max-data'.";
+/// The error for a command that may add data while the node [exceeds `max-data`](Node::is_over_limit).
+pub const MAX_DATA_EXCEEDED: &str = "OOM command not allowed when used data > 'max-data'.";
 
 /// Whether `command` is rejected because it may add data.
 #[inline]
-pub fn lacks_room(node: &Node, command: &Command) -> bool {
-    node.is_overweight.load(Ordering::Relaxed) && command.flags.has("denyoom")
+pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
+    node.is_over_limit.load(Ordering::Relaxed) && command.flags.contains("denyoom")
 }
 
 /// Why a node that has never known the users serves no client. `/healthz` tells the same without authentication.
-pub fn why_users_are_unknown(node: &Node) -> String {
-    if node.has_formed() {
+pub fn users_unknown_reason(node: &Node) -> String {
+    if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
     } else {
-        format!("the cluster has not formed yet: {}", node.control.load().awaited)
+        format!("the cluster has not formed yet: {}", node.control.load().bootstrap_wait_reason)
     }
 }
 
 /// Which checks the requests of a connection need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum AuthState {
     /// The client has not authenticated, and may do nothing else.
-    LoggedOut,
+    Unauthenticated,
     /// Each request is checked against the rules of the user.
     Restricted,
     /// The rules of the user permit everything.
@@ -49,7 +49,8 @@ pub enum Standing {
 impl SessionSettings {
     /// Authenticates the connection as `user`.
     pub fn log_in(&mut self, user: Arc<User>) {
-        self.standing = if user.is_unrestricted() { Standing::Unrestricted } else { Standing::Restricted };
+        self.auth_state =
+            if user.is_unrestricted() { AuthState::Unrestricted } else { AuthState::Restricted };
         self.user = user;
     }
 
@@ -57,15 +58,15 @@ impl SessionSettings {
     pub fn log_in_anonymously(&mut self, users: &Users, config: &Config) {
         match users.anonymous(config) {
             Some(user) => self.log_in(user),
-            None => (self.standing, self.user) = (Standing::LoggedOut, User::default_user()),
+            None => (self.auth_state, self.user) = (AuthState::Unauthenticated, User::default_user()),
         }
     }
 
-    /// Whether the client may be sent the invalidation `outdated`. A broadcast names keys that the client has never
+    /// Whether the client may be sent the invalidation `invalidation`. A broadcast names keys that the client has never
     /// read, so it requires permission to read the key and to select its database.
-    pub fn may_receive(&self, outdated: &Outdated) -> bool {
-        let (Some(key), Some(db)) = (&outdated.key, outdated.broadcast_db) else { return true };
-        self.standing == Standing::Unrestricted
+    pub fn may_receive(&self, invalidation: &Invalidation) -> bool {
+        let (Some(key), Some(db)) = (&invalidation.key, invalidation.broadcast_db) else { return true };
+        self.auth_state == AuthState::Unrestricted
             || self.user.may_read_key(key) && (db == self.db || self.may_select(db))
     }
 
@@ -84,36 +85,42 @@ impl SessionSettings {
 impl Session {
     /// The error for a request that the client may not send now.
     #[inline]
-    pub(super) fn refusal(&self, command: &Command, args: Args<'_>, turn: &Turn<'_>) -> Option<Reply> {
-        if self.settings.standing != Standing::Unrestricted
-            && let Some(error) = self.access_error(command, args, turn)
+    pub(super) fn admission_error(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        tick: &Tick<'_>,
+    ) -> Option<Reply> {
+        if self.settings.auth_state != AuthState::Unrestricted
+            && let Some(error) = self.access_error(command, args, tick)
         {
             return Some(error);
         }
-        lacks_room(turn.node, command).then(|| Reply::error(OVERWEIGHT))
+        is_rejected_by_max_data(tick.node, command).then(|| Reply::error(MAX_DATA_EXCEEDED))
     }
 
     #[cold]
-    fn access_error(&self, command: &Command, args: Args<'_>, turn: &Turn<'_>) -> Option<Reply> {
+    fn access_error(&self, command: &Command, args: Args<'_>, tick: &Tick<'_>) -> Option<Reply> {
         let (users, settings) = (&self.connections.shared.users, &self.settings);
-        if settings.standing == Standing::LoggedOut {
+        if settings.auth_state == AuthState::Unauthenticated {
             if !users.are_known() && command.name != "quit" {
-                return Some(Reply::error(format!("UNAVAILABLE {}", why_users_are_unknown(turn.node))));
+                return Some(Reply::error(format!("UNAVAILABLE {}", users_unknown_reason(tick.node))));
             }
-            return (!command.flags.has("no_auth")).then(|| Reply::error("NOAUTH Authentication required."));
+            return (!command.flags.contains("no_auth"))
+                .then(|| Reply::error("NOAUTH Authentication required."));
         }
-        let origin = if settings.multi.is_some() { Origin::Multi } else { Origin::TopLevel };
-        let client = || line::of(&self.entry, settings, command.name, turn.now.mono);
+        let origin = if settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
+        let client = || line::of(&self.entry, settings, command.name, tick.now.mono);
         let denial =
-            authorize(turn.node, &users.log, &settings.user, (command, args), origin, client).err()?;
+            authorize(tick.node, &users.log, &settings.user, (command, args), origin, client).err()?;
         Some(denial.into_error().into())
     }
 
     /// Applies the current users. Returns `false` if the connection must close: its user was deleted, or may no longer
     /// use its database or its subscriptions.
-    pub(super) fn renew_user(&mut self, config: &Config) -> bool {
+    pub(super) fn refresh_user(&mut self, config: &Config) -> bool {
         let (users, settings) = (&self.connections.shared.users, &mut self.settings);
-        if settings.standing == Standing::LoggedOut {
+        if settings.auth_state == AuthState::Unauthenticated {
             settings.log_in_anonymously(users, config);
         } else if let Some(user) = users.get(&settings.user.name).filter(|user| user.id == settings.user.id) {
             settings.log_in(user);
@@ -121,16 +128,20 @@ impl Session {
             settings.log_in(Arc::new(settings.user.without_rules()));
             return false;
         }
-        self.entry.note_settings(settings);
+        self.entry.publish_settings(settings);
         self.settings.may_use_database() && self.may_keep_subscriptions()
     }
 
     /// Whether the user may receive everything that the connection has subscribed to.
     pub(super) fn may_keep_subscriptions(&self) -> bool {
-        let Some(reader) = self.entry.reader().filter(|_| self.settings.is_subscriber()) else { return true };
-        [Kind::Channel, Kind::Pattern, Kind::Shard].into_iter().all(|kind| {
-            let names = self.connections.shared.channels.lock().names_of(reader, kind);
-            names.iter().all(|name| self.settings.user.may_listen(name, kind == Kind::Pattern))
-        })
+        let Some(handle) = self.entry.handle().filter(|_| self.settings.is_subscriber()) else { return true };
+        [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard].into_iter().all(
+            |kind| {
+                let names = self.connections.shared.channels.lock().names_of(handle, kind);
+                names
+                    .iter()
+                    .all(|name| self.settings.user.may_subscribe(name, kind == SubscriptionKind::Pattern))
+            },
+        )
     }
 }

@@ -19,7 +19,7 @@ const RECEIPTS_MAX: usize = 256;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgements {
     /// The lowest final count.
-    settled: Option<u8>,
+    final_count: Option<u8>,
     /// Oldest first. The receipt of a single transaction needs no allocation.
     pending: SmallVec<[Receipt; 1]>,
 }
@@ -27,27 +27,27 @@ pub struct Acknowledgements {
 impl Acknowledgements {
     /// Adds the receipt of a write.
     pub fn add(&mut self, receipt: Receipt) {
-        let Some(ledger) = receipt.ledger() else { return self.settle(receipt.acked) };
+        let Some(ledger) = receipt.ledger() else { return self.add_final_count(receipt.acked) };
         if self.pending.len() >= SEPARATE_RECEIPTS_MAX
-            && let Some(latest) = self.pending.iter_mut().rfind(|known| known.ledger() == Some(ledger))
+            && let Some(latest) = self.pending.iter_mut().rfind(|existing| existing.ledger() == Some(ledger))
         {
             *latest = latest.merge(receipt);
             return;
         }
         if self.pending.len() >= RECEIPTS_MAX {
             let oldest = self.pending.remove(0);
-            self.settle(oldest.acked);
+            self.add_final_count(oldest.acked);
         }
         self.pending.push(receipt);
     }
 
-    fn settle(&mut self, acked: u8) {
-        self.settled = Some(self.settled.map_or(acked, |settled| settled.min(acked)));
+    fn add_final_count(&mut self, acked: u8) {
+        self.final_count = Some(self.final_count.map_or(acked, |final_count| final_count.min(acked)));
     }
 
     /// Receipts that together cover all writes.
     pub fn receipts(&self) -> impl Iterator<Item = Receipt> {
-        self.settled.map(Receipt::settled).into_iter().chain(self.pending.iter().copied())
+        self.final_count.map(Receipt::finalized).into_iter().chain(self.pending.iter().copied())
     }
 
     /// How many replicas have acknowledged the least replicated write; `None` if there was no write.
@@ -76,7 +76,7 @@ impl Acknowledgements {
         let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
         node.on_worker(worker.into(), move |worker| {
             let refreshed =
-                worker.look(|core| receipts.iter().map(|&receipt| core.refresh(receipt)).collect());
+                worker.inspect(|core| receipts.iter().map(|&receipt| core.refresh(receipt)).collect());
             // The WAIT may have timed out.
             let _ = sender.send(refreshed);
         });
@@ -138,10 +138,10 @@ mod tests {
     #[test]
     fn many_writes_take_bounded_memory_and_all_stay_covered() {
         let all: Acknowledgements = (0..1_000).map(|number| pending(2, number % 3, number)).collect();
-        assert_eq!((all.pending.len(), all.settled), (SEPARATE_RECEIPTS_MAX, None));
+        assert_eq!((all.pending.len(), all.final_count), (SEPARATE_RECEIPTS_MAX, None));
         for number in 0..1_000 {
-            let own = all.of_ledger(ledger(number % 3));
-            let mut ranges = own.receipts().filter_map(|receipt| receipt.pending);
+            let ledger_receipts = all.of_ledger(ledger(number % 3));
+            let mut ranges = ledger_receipts.receipts().filter_map(|receipt| receipt.pending);
             assert!(ranges.any(|range| (range.first..=range.last).contains(&number)), "{number}");
         }
     }
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn the_count_rises_only_when_every_ledger_was_refreshed() {
         let mut all: Acknowledgements = [pending(1, 1, 0), pending(2, 2, 0)].into_iter().collect();
-        let complete = Acknowledgements::from_iter([Receipt::settled(3)]);
+        let complete = Acknowledgements::from_iter([Receipt::finalized(3)]);
         all.replace(&all.of_ledger(ledger(1)), &complete);
         assert_eq!(all.count(), Some(2));
         all.replace(&all.of_ledger(ledger(2)), &complete);
@@ -165,10 +165,10 @@ mod tests {
 
     #[test]
     fn a_set_survives_encoding() {
-        let all: Acknowledgements = [pending(1, 1, 0), Receipt::settled(2)].into_iter().collect();
+        let all: Acknowledgements = [pending(1, 1, 0), Receipt::finalized(2)].into_iter().collect();
         let mut bytes = Vec::new();
         all.encode(&mut bytes);
-        assert!((0..bytes.len()).all(|cut| Acknowledgements::decode(&bytes[..cut]).is_err()));
+        assert!((0..bytes.len()).all(|length| Acknowledgements::decode(&bytes[..length]).is_err()));
         assert_eq!(Acknowledgements::decode(&bytes), Ok((all, &[][..])));
     }
 }

@@ -4,20 +4,20 @@
 //! As one read-modify-write they stay in order on any primary, and cost one round trip.
 
 use gyre_cluster::message::Levels;
-use gyre_cluster::modify::{Modify, put_command};
+use gyre_cluster::rmw::{Rmw, put_command};
 use gyre_storage::KeyRef;
 
-use crate::client::hot::Request;
+use crate::client::fast_path::FastPathRequest;
 use crate::client::pipeline::Access;
-use crate::client::render::Render;
-use crate::client::session::{Session, Taken};
-use crate::worker::Turn;
+use crate::client::render::ReplyShape;
+use crate::client::session::{Dispatch, Session};
+use crate::worker::Tick;
 
 /// So many bytes wait no longer for what follows.
 const BYTES_MAX: usize = 16 << 10;
 
 /// Commands that have begun for their client, and are not on their way yet.
-pub struct Batch {
+pub struct CommandBatch {
     db: u8,
     key: Vec<u8>,
     /// Of the key, on the ring.
@@ -30,48 +30,50 @@ pub struct Batch {
 }
 
 /// A command on one collection, which it may change.
-pub fn run(Request { session, command, args, turn }: Request<'_, '_>) -> Option<Taken> {
+pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let (key, next) = (args.arg(1), session.pipeline.next_sequence());
-    let follows = |batch: &Batch| {
+    let continues_batch = |batch: &CommandBatch| {
         let is_next =
             batch.first.wrapping_add(batch.count.into()) == next && batch.commands.len() < BYTES_MAX;
         is_next && (batch.db, &batch.key[..], batch.levels) == (db, key, levels)
     };
-    if !session.batch.as_ref().is_some_and(follows) {
-        session.send_batch(turn);
-        let placed = KeyRef::new(db, key);
-        if !session.pipeline.may_begin(placed.hash64(), Access::Modify) {
-            return Some(Taken::Blocked);
+    if !session.batch.as_ref().is_some_and(continues_batch) {
+        session.send_batch(tick);
+        let key_ref = KeyRef::new(db, key);
+        if !session.pipeline.may_start(key_ref.hash64(), Access::Rmw) {
+            return Some(Dispatch::Blocked);
         }
-        let (key, position, first) = (key.to_vec(), placed.position, next);
-        session.batch = Some(Batch { db, key, position, levels, first, count: 0, commands: Vec::new() });
+        let (key, position, first) = (key.to_vec(), key_ref.position, next);
+        session.batch =
+            Some(CommandBatch { db, key, position, levels, first, count: 0, commands: Vec::new() });
     }
     let batch = session.batch.as_mut()?;
-    let render = Render::Answer(batch.count);
+    let render = ReplyShape::BatchReply(batch.count);
     batch.count += 1;
     put_command(&mut batch.commands, args.arg(0), args.from(2).iter());
     let hash = KeyRef::at(db, key, batch.position).hash64();
-    session.begin(command, hash, Access::Modify, render, turn);
-    Some(Taken::Yes)
+    session.begin(command, hash, Access::Rmw, render, tick);
+    Some(Dispatch::Started)
 }
 
 impl Session {
     /// Sends what waits for further commands.
-    pub(super) fn send_batch(&mut self, turn: &mut Turn<'_>) {
-        let Some(Batch { db, key, position, levels, first, count, commands }) = self.batch.take() else {
+    pub(super) fn send_batch(&mut self, tick: &mut Tick<'_>) {
+        let Some(CommandBatch { db, key, position, levels, first, count, commands }) = self.batch.take()
+        else {
             return;
         };
         if count > 1 {
             self.batches.push((first, count));
         }
-        let (key, modify) = (KeyRef::at(db, &key, position), Modify::Run { commands: &commands });
-        turn.core.modify(turn.shell, turn.now, self.tag(first), key, &modify, levels);
+        let (key, rmw) = (KeyRef::at(db, &key, position), Rmw::Collection { commands: &commands });
+        tick.core.read_modify_write(tick.shell, tick.now, self.tag(first), key, &rmw, levels);
     }
 
     /// How many commands the operation `first` was.
     pub(super) fn take_batch(&mut self, first: u32) -> u16 {
-        let place = self.batches.iter().position(|&(known, _)| known == first);
-        place.map_or(1, |place| self.batches.swap_remove(place).1)
+        let index = self.batches.iter().position(|&(start, _)| start == first);
+        index.map_or(1, |index| self.batches.swap_remove(index).1)
     }
 }

@@ -13,12 +13,12 @@ use gyre_protocol::Limits;
 use tokio::sync::Notify;
 use tokio_util::io::poll_read_buf;
 
-use crate::client::access::Standing;
-use crate::client::patience::Unread;
-use crate::client::registry::Buffers;
+use crate::client::access::AuthState;
+use crate::client::registry::BufferSizes;
 use crate::client::session::Session;
+use crate::client::timeouts::OutputLimitTracker;
 use crate::config::Config;
-use crate::net::{Reader, Sender, Sent, Writer};
+use crate::net::{SendProgress, SocketSender, StreamReader, StreamWriter};
 use crate::worker::Worker;
 
 /// How long a connection waits for room in the node's memory budget before its request is rejected.
@@ -34,23 +34,23 @@ pub struct Connection {
     /// It is on the worker's list of connections to flush.
     pub dirty: Cell<bool>,
     /// It is among those that wait until the links to peers have room.
-    pub is_in_line: Cell<bool>,
-    sender: Sender,
+    pub is_waiting_for_peers: Cell<bool>,
+    sender: SocketSender,
     resume: Notify,
-    unread: RefCell<Unread>,
+    output_tracker: RefCell<OutputLimitTracker>,
 }
 
 impl Connection {
     /// A new connection at place `index`.
-    pub fn new(index: u32, session: Session, write: Writer) -> Connection {
+    pub fn new(index: u32, session: Session, write: StreamWriter) -> Connection {
         Connection {
             index,
             session: RefCell::new(session),
             dirty: Cell::new(false),
-            is_in_line: Cell::new(false),
-            sender: Sender::new(write),
+            is_waiting_for_peers: Cell::new(false),
+            sender: SocketSender::new(write),
             resume: Notify::new(),
-            unread: RefCell::default(),
+            output_tracker: RefCell::default(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Connection {
 
     /// Whether the client has closed its side of the connection, or this node has.
     pub fn has_disconnected(&self) -> bool {
-        self.is_closed() || self.session.borrow().is_left()
+        self.is_closed() || self.session.borrow().has_input_ended()
     }
 
     /// Keeps reading from the socket for as long as the result is held, even while later requests cannot begin: only a
@@ -85,12 +85,12 @@ impl Connection {
     /// Sends what is ready, without waiting. Called once a turn.
     pub fn flush(self: &Rc<Self>, worker: &Rc<Worker>) {
         self.dirty.set(false);
-        if self.sender.waits.get() || self.is_closed() {
+        if self.sender.is_blocked.get() || self.is_closed() {
             return;
         }
         if !self.send(worker) {
-            self.sender.waits.set(true);
-            tokio::task::spawn_local(send_rest(Rc::clone(worker), Rc::clone(self)));
+            self.sender.is_blocked.set(true);
+            tokio::task::spawn_local(send_remaining(Rc::clone(worker), Rc::clone(self)));
         }
     }
 
@@ -102,21 +102,21 @@ impl Connection {
         let before = session.pipeline.out.len();
         let sent = self.sender.send(&mut session.pipeline.out);
         session.pipeline.release();
-        if session.has_got_room() {
+        if session.has_regained_capacity() {
             session.connections.resume_later(self.index);
-            worker.turn_due();
+            worker.schedule_tick_end();
         }
         match sent {
-            Ok(Sent::All) => {
+            Ok(SendProgress::All) => {
                 session.connections.metrics.add_bytes_out(before);
                 if !has_more && session.is_finished() {
                     self.close();
                 }
                 !has_more
             }
-            Ok(Sent::Left(left)) => {
+            Ok(SendProgress::Remaining(left)) => {
                 session.connections.metrics.add_bytes_out(before.saturating_sub(left));
-                self.look_at_unread(&session, worker.now().mono, &worker.config());
+                self.enforce_output_limit(&session, worker.now().mono, &worker.config());
                 self.is_closed()
             }
             Err(_) => {
@@ -128,46 +128,51 @@ impl Connection {
 
     /// Whether the socket is full, as far as known.
     pub fn is_full(&self) -> bool {
-        self.sender.waits.get() && !self.is_closed()
+        self.sender.is_blocked.get() && !self.is_closed()
     }
 
     /// Closes the connection if the client has left more unread than it may.
-    pub fn look_at_unread(&self, session: &Session, now: MonoMicros, config: &Config) {
+    pub fn enforce_output_limit(&self, session: &Session, now: MonoMicros, config: &Config) {
         let bytes = session.pipeline.unsent().saturating_sub(self.sender.sent());
         let limit = session.output_limit(config);
-        if self.unread.borrow_mut().is_too_much(bytes, limit, now) {
+        if self.output_tracker.borrow_mut().exceeds_limit(bytes, limit, now) {
             let (client, is_subscriber) = (session.settings.id, session.settings.is_subscriber());
-            tracing::warn!(client, is_subscriber, bytes, "closing a client: client-output-buffer-limit exceeded");
+            tracing::warn!(
+                client,
+                is_subscriber,
+                bytes,
+                "closing a client: client-output-buffer-limit exceeded"
+            );
             session.connections.shared.clients.overflowed.fetch_add(1, Ordering::Relaxed);
             self.close();
         }
     }
 
     /// Tells CLIENT LIST what the connection holds.
-    pub fn note_buffers(&self) {
+    pub fn record_buffer_sizes(&self) {
         let Session { buffer, pipeline, entry, settings, .. } = &*self.session.borrow();
-        let behind = pipeline.unsent() - pipeline.out.len();
-        *entry.buffers.lock() = Buffers {
+        let queued_bytes = pipeline.unsent() - pipeline.out.len();
+        *entry.buffers.lock() = BufferSizes {
             input_bytes: buffer.len(),
             input_free_bytes: buffer.capacity() - buffer.len(),
             output_bytes: pipeline.out.capacity(),
             unsent_bytes: pipeline.unsent().saturating_sub(self.sender.sent()),
-            total_bytes: buffer.capacity() + pipeline.out.capacity() + behind,
+            total_bytes: buffer.capacity() + pipeline.out.capacity() + queued_bytes,
         };
         entry.settings.lock().multi = settings.multi;
     }
 
     /// Whether more is to be read from the client now.
-    pub fn takes_input(&self, config: &Config) -> bool {
+    pub fn accepts_input(&self, config: &Config) -> bool {
         let session = self.session.borrow();
         // Input from an unauthenticated client is not buffered ahead.
-        let is_stranger = session.settings.standing == Standing::LoggedOut;
-        session.takes_input(if is_stranger { 0 } else { config.client_query_buffer_limit })
+        let is_unauthenticated = session.settings.auth_state == AuthState::Unauthenticated;
+        session.accepts_input(if is_unauthenticated { 0 } else { config.client_query_buffer_limit })
     }
 }
 
 /// Sends the rest of what a full socket did not take.
-async fn send_rest(worker: Rc<Worker>, connection: Rc<Connection>) {
+async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
     while !connection.is_closed() {
         if connection.sender.writable().await.is_err() {
             connection.close();
@@ -175,22 +180,22 @@ async fn send_rest(worker: Rc<Worker>, connection: Rc<Connection>) {
             break;
         }
         // A client that is reading a long reply is not idle.
-        connection.session.borrow().entry.note_active(worker.now().mono);
+        connection.session.borrow().entry.mark_active(worker.now().mono);
         // While a long reply is sent others have their turn, too.
         tokio::task::yield_now().await;
     }
-    connection.sender.waits.set(false);
+    connection.sender.is_blocked.set(false);
 }
 
 /// Reads requests until the connection ends. Of a client that sends nothing more that is once it has all its replies.
-pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Reader) {
+pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: StreamReader) {
     let connections = Rc::clone(&connection.session.borrow().connections);
     while !connection.is_closed() {
-        if !connection.takes_input(&worker.config()) {
+        if !connection.accepts_input(&worker.config()) {
             connection.resume.notified().await;
             continue;
         }
-        if !wait_for_room(&worker, &connection).await {
+        if !wait_for_memory(&worker, &connection).await {
             // A stalled client may be blocked in sending, and would never read the error.
             if connection.session.borrow().is_stalled() {
                 connection.close();
@@ -216,9 +221,9 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Rea
 }
 
 /// Makes room for the next read, applying backpressure while the budget is exhausted. Returns `false` if it stays so.
-async fn wait_for_room(worker: &Worker, connection: &Connection) -> bool {
+async fn wait_for_memory(worker: &Worker, connection: &Connection) -> bool {
     let mut since = None;
-    while connection.session.borrow_mut().make_room().is_err() {
+    while connection.session.borrow_mut().reserve_input().is_err() {
         let now = worker.now().mono;
         if connection.is_closed() || now.since(*since.get_or_insert(now)) > MEMORY_WAIT_MAX {
             return false;
@@ -228,7 +233,7 @@ async fn wait_for_room(worker: &Worker, connection: &Connection) -> bool {
     true
 }
 
-async fn read_some(connection: &Connection, read: &mut Reader) -> io::Result<usize> {
+async fn read_some(connection: &Connection, read: &mut StreamReader) -> io::Result<usize> {
     poll_fn(|cx| {
         let mut session = connection.session.borrow_mut();
         poll_read_buf(Pin::new(&mut *read), cx, &mut session.buffer)
@@ -239,7 +244,7 @@ async fn read_some(connection: &Connection, read: &mut Reader) -> io::Result<usi
 impl Session {
     /// How long its requests may be.
     pub(super) fn limits(&self, config: &Config) -> Limits {
-        if self.settings.standing != Standing::LoggedOut {
+        if self.settings.auth_state != AuthState::Unauthenticated {
             Limits {
                 bulk_bytes_max: config.proto_max_bulk_len,
                 request_bytes_max: config.proto_max_bulk_len.saturating_add(config.client_query_buffer_limit),

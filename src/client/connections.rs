@@ -14,7 +14,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::{Heard, Outdated, Reader};
+use gyre_cluster::tracking::{Invalidation, TrackingClientId, WriteNotifications};
 use gyre_cluster::wire::Malformed;
 use gyre_protocol::Reply;
 use tokio::task::spawn_local;
@@ -23,30 +23,30 @@ use crate::client::acl::refresh;
 use crate::client::channels;
 use crate::client::commands::Arguments;
 use crate::client::connection::{Connection, serve};
+use crate::client::connection_table::ConnectionTable;
 use crate::client::http::{self, HttpState};
 use crate::client::metrics::WorkerMetrics;
 use crate::client::notifications;
-use crate::client::places::Places;
-use crate::client::registry::Accepted;
-use crate::client::scripts::{Interpreters, Libraries, is_of_clients};
+use crate::client::registry::AcceptedConnection;
+use crate::client::scripts::{Interpreters, Libraries, is_client_db};
 use crate::client::session::Session;
 use crate::client::settings::SessionSettings;
-use crate::client::shared::Shared;
-use crate::client::tracking::{self, Tracking};
+use crate::client::shared::SharedState;
+use crate::client::tracking::{self, ClientTracking};
 use crate::client::transaction::Groups;
 use crate::config::Config;
-use crate::net::Moving;
-use crate::worker::clients::{Asker, ClientPermit, Clients, Exposition};
-use crate::worker::shell::Pace;
-use crate::worker::{Turn, Worker};
+use crate::net::DetachedStream;
+use crate::worker::clients::{ClientPermit, Clients, MetricsRenderer, RequestOrigin};
+use crate::worker::shell::LogLimiter;
+use crate::worker::{Tick, Worker};
 
 /// See the module's documentation.
 pub struct Connections {
     /// What they share with those of other workers.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedState>,
     /// This worker's share of the statistics.
     pub metrics: WorkerMetrics,
-    places: RefCell<Places<Connection>>,
+    table: RefCell<ConnectionTable<Connection>>,
     /// Those that have something to send.
     dirty: RefCell<Vec<u32>>,
     /// Those whose next request was waiting and may go on.
@@ -59,78 +59,78 @@ pub struct Connections {
     /// The functions, as they were when one was called last.
     pub libraries: RefCell<Rc<Libraries>>,
     /// About HTTP at the client port.
-    pub http_lines: RefCell<Pace>,
+    pub http_warning_limiter: RefCell<LogLimiter>,
     /// The ring epoch for which this worker's subscriptions were last sent to its peers.
-    pub(super) told_epoch: Cell<u64>,
+    pub(super) announced_epoch: Cell<u64>,
     /// Peers that were resent all subscriptions, and have not confirmed them yet.
-    pub(super) told_anew: RefCell<BTreeSet<NodeId>>,
+    pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
     /// Those whose next request waits until the links to peers have room, first come first served.
-    line: RefCell<Vec<u32>>,
+    waiting_for_peers: RefCell<Vec<u32>>,
 }
 
 impl Connections {
     /// For worker `worker`, which has none yet.
-    pub fn new(worker: usize, shared: Arc<Shared>) -> Rc<Connections> {
+    pub fn new(worker: usize, shared: Arc<SharedState>) -> Rc<Connections> {
         Rc::new(Connections {
             metrics: shared.metrics.worker(worker),
             shared,
-            places: RefCell::default(),
+            table: RefCell::default(),
             dirty: RefCell::default(),
             resumable: RefCell::default(),
-            line: RefCell::default(),
-            told_epoch: Cell::new(0),
-            told_anew: RefCell::default(),
+            waiting_for_peers: RefCell::default(),
+            announced_epoch: Cell::new(0),
+            unconfirmed_peers: RefCell::default(),
             http: HttpState::default(),
-            http_lines: RefCell::default(),
+            http_warning_limiter: RefCell::default(),
             groups: Groups::default(),
             interpreters: Interpreters::default(),
             libraries: RefCell::default(),
         })
     }
 
-    pub fn get(&self, place: u32) -> Option<Rc<Connection>> {
-        self.places.borrow().get(place)
+    pub fn get(&self, index: u32) -> Option<Rc<Connection>> {
+        self.table.borrow().get(index)
     }
 
-    /// The connection of `reader`, unless it is gone.
-    fn of(&self, reader: Reader) -> Option<Rc<Connection>> {
-        let (_, place, client) = tracking::parts_of(reader);
-        self.get(place).filter(|connection| connection.session.borrow().settings.id == client)
+    /// The connection of `handle`, unless it is gone.
+    fn by_handle(&self, handle: TrackingClientId) -> Option<Rc<Connection>> {
+        let (_, index, client) = tracking::unpack_handle(handle);
+        self.get(index).filter(|connection| connection.session.borrow().settings.id == client)
     }
 
     fn all(&self) -> Vec<Rc<Connection>> {
-        self.places.borrow().all()
+        self.table.borrow().all()
     }
 
     /// Takes the requests in `connection`'s buffer.
     pub fn pump(&self, worker: &Rc<Worker>, connection: &Connection) {
-        worker.step(|turn| self.pump_within(turn, connection));
-        worker.end_full_turn();
+        worker.step(|tick| self.pump_in_tick(tick, connection));
+        worker.end_tick_if_full();
     }
 
     /// Takes requests in the course of a turn.
-    fn pump_within(&self, turn: &mut Turn<'_>, connection: &Connection) {
+    fn pump_in_tick(&self, tick: &mut Tick<'_>, connection: &Connection) {
         let mut session = connection.session.borrow_mut();
-        session.pump(turn);
-        if session.waits_for_links() && !connection.is_in_line.replace(true) {
-            self.line.borrow_mut().push(connection.index);
+        session.pump(tick);
+        if session.waits_for_peer_capacity() && !connection.is_waiting_for_peers.replace(true) {
+            self.waiting_for_peers.borrow_mut().push(connection.index);
         }
         self.mark_dirty(connection);
     }
 
-    /// Hands in the reply of command `sequence` of the connection at `place`, which ran as a task. What it has read of the `outdated` keys
+    /// Hands in the reply of command `sequence` of the connection at `index`, which ran as a task. What it has read of the `invalidations` keys
     /// is not to be kept.
     pub fn complete_reply(
         &self,
         worker: &Rc<Worker>,
-        (place, sequence): (u32, u32),
+        (index, sequence): (u32, u32),
         reply: &Reply,
-        outdated: &[Outdated],
+        invalidations: &[Invalidation],
         arguments: &Arguments,
     ) {
-        let Some(connection) = self.get(place) else { return };
-        worker.step(|turn| {
-            connection.session.borrow_mut().complete_reply(sequence, reply, outdated, arguments, turn);
+        let Some(connection) = self.get(index) else { return };
+        worker.step(|tick| {
+            connection.session.borrow_mut().complete_reply(sequence, reply, invalidations, arguments, tick);
             self.after_completion(&connection);
         });
     }
@@ -143,9 +143,9 @@ impl Connections {
         }
     }
 
-    /// Pumps the connection at `place` again before the turn ends. Outside of one the worker must be told that one is due.
-    pub fn resume_later(&self, place: u32) {
-        self.resumable.borrow_mut().push(place);
+    /// Pumps the connection at `index` again before the turn ends. Outside of one the worker must be told that one is due.
+    pub fn resume_later(&self, index: u32) {
+        self.resumable.borrow_mut().push(index);
     }
 
     fn mark_dirty(&self, connection: &Connection) {
@@ -173,36 +173,43 @@ impl Connections {
     fn try_accept(
         self: &Rc<Self>,
         worker: &Rc<Worker>,
-        stream: Moving,
+        stream: DetachedStream,
         permit: ClientPermit,
     ) -> std::io::Result<()> {
-        let stream = stream.arrive()?;
+        let stream = stream.attach()?;
         let (address, local_address) = (stream.socket().peer_addr()?, stream.socket().local_addr()?);
         let descriptor = stream.socket().as_raw_fd();
         let (config, node) = (worker.config(), worker.node());
         let mut settings = SessionSettings::new(self.shared.clients.next_id(), &config);
         settings.log_in_anonymously(&self.shared.users, &config);
         let mailbox = node.mailboxes.get(worker.index).cloned().ok_or(std::io::ErrorKind::NotFound)?;
-        let accepted = Accepted { address, local_address, descriptor, mailbox, now: worker.now().mono };
+        let accepted =
+            AcceptedConnection { address, local_address, descriptor, mailbox, now: worker.now().mono };
         let entry = self.shared.clients.insert(settings.clone(), accepted);
-        self.tell_number(worker);
+        self.publish_client_count(worker);
         let (read, write) = stream.split();
-        let connection = self.places.borrow_mut().add(|place, first_sequence| {
-            entry.connect(tracking::reader_of(worker.index, place, settings.id));
-            let session = Session::new(place, first_sequence, settings, entry, permit, Rc::clone(self));
-            Connection::new(place, session, write)
+        let connection = self.table.borrow_mut().add(|index, first_sequence| {
+            entry.set_handle(tracking::client_handle(worker.index, index, settings.id));
+            let session = Session::new(index, first_sequence, settings, entry, permit, Rc::clone(self));
+            Connection::new(index, session, write)
         });
         spawn_local(serve(Rc::clone(worker), connection, read));
         Ok(())
     }
 
-    /// Sends `reader` a message in RESP3 that it has subscribed to, once the turn ends.
-    pub(super) fn post(&self, reader: Reader, message: &Bytes, now: MonoMicros, config: &Config) {
-        let Some(connection) = self.of(reader) else { return };
+    /// Sends `handle` a message in RESP3 that it has subscribed to, once the turn ends.
+    pub(super) fn deliver_message(
+        &self,
+        handle: TrackingClientId,
+        message: &Bytes,
+        now: MonoMicros,
+        config: &Config,
+    ) {
+        let Some(connection) = self.by_handle(handle) else { return };
         let session = &mut *connection.session.borrow_mut();
-        session.post(message);
+        session.deliver_message(message);
         if connection.is_full() {
-            connection.look_at_unread(session, now, config);
+            connection.enforce_output_limit(session, now, config);
         }
         self.mark_dirty(&connection);
     }
@@ -210,32 +217,32 @@ impl Connections {
     /// Removes a closed connection. The outcomes of its commands that are still in flight are discarded.
     pub fn remove(&self, worker: &Rc<Worker>, connection: &Connection) {
         let session = connection.session.borrow();
-        let reader = tracking::reader_of(worker.index, connection.index, session.settings.id);
-        self.shared.copies.lock().listen(reader, Vec::new());
+        let handle = tracking::client_handle(worker.index, connection.index, session.settings.id);
+        self.shared.tracking_table.lock().set_prefixes(handle, Vec::new());
         if session.settings.is_subscriber() {
-            worker.step(|turn| channels::leave(turn, &self.shared, reader));
+            worker.step(|tick| channels::unsubscribe_all(tick, &self.shared, handle));
         }
         self.shared.clients.remove(session.settings.id);
-        self.tell_number(worker);
-        self.places.borrow_mut().remove(connection.index, connection, session.pipeline.next_sequence());
+        self.publish_client_count(worker);
+        self.table.borrow_mut().remove(connection.index, connection, session.pipeline.next_sequence());
     }
 
     /// Peers are told how many clients this node has.
-    fn tell_number(&self, worker: &Worker) {
+    fn publish_client_count(&self, worker: &Worker) {
         worker.node().clients.store(self.shared.clients.len(), Ordering::Relaxed);
     }
 }
 
 impl Clients for Connections {
-    fn begin(self: Rc<Self>, worker: &Rc<Worker>) {
+    fn start(self: Rc<Self>, worker: &Rc<Worker>) {
         // The first that serves clients.
         if worker.index == 1 {
-            spawn_local(notifications::tell_expired(Rc::clone(worker), Arc::clone(&self.shared)));
+            spawn_local(notifications::notify_expired(Rc::clone(worker), Arc::clone(&self.shared)));
             spawn_local(refresh::run(Rc::clone(worker), Arc::clone(&self.shared)));
         }
     }
 
-    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, permit: ClientPermit) {
+    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: DetachedStream, permit: ClientPermit) {
         if let Err(error) = self.try_accept(worker, stream, permit) {
             tracing::debug!(%error, "a client disconnected before it was served");
         }
@@ -244,12 +251,12 @@ impl Clients for Connections {
     fn accept_http(
         self: Rc<Self>,
         worker: &Rc<Worker>,
-        stream: Moving,
+        stream: DetachedStream,
         permit: ClientPermit,
-        exposition: Exposition,
+        exposition: MetricsRenderer,
     ) {
         // One without an address is gone.
-        if let Ok(stream) = stream.arrive()
+        if let Ok(stream) = stream.attach()
             && let Ok(address) = stream.socket().peer_addr()
         {
             spawn_local(http::serve(Rc::clone(worker), self, (stream, address), permit, exposition));
@@ -258,18 +265,20 @@ impl Clients for Connections {
 
     fn kill(&self, id: u64) {
         let all = self.all();
-        all.iter().filter(|one| one.session.borrow().settings.id == id).for_each(|one| one.close());
+        all.iter()
+            .filter(|connection| connection.session.borrow().settings.id == id)
+            .for_each(|connection| connection.close());
     }
 
     fn users_changed(&self, worker: &Rc<Worker>) {
         for connection in self.all() {
             let session = &mut *connection.session.borrow_mut();
-            if session.renew_user(&worker.config()) {
+            if session.refresh_user(&worker.config()) {
                 continue;
             }
-            if session.pipeline.waiting() > 0
+            if session.pipeline.in_flight() > 0
                 && !session.entry.is_blocked()
-                && !session.settings.is_listener()
+                && !session.settings.is_subscriber_or_monitor()
             {
                 // A client that has deleted its own user still receives the reply.
                 session.end();
@@ -282,109 +291,118 @@ impl Clients for Connections {
 
     fn complete(
         &self,
-        place: u32,
+        index: u32,
         sequence: u32,
         outcome: &Outcome,
         receipt: Option<Receipt>,
-        turn: &mut Turn<'_>,
+        tick: &mut Tick<'_>,
     ) {
-        if let Some(connection) = self.get(place) {
-            connection.session.borrow_mut().complete(sequence, outcome, receipt, turn);
+        if let Some(connection) = self.get(index) {
+            connection.session.borrow_mut().complete(sequence, outcome, receipt, tick);
             self.after_completion(&connection);
         }
     }
 
-    fn hear(&self, worker: &Rc<Worker>, heard: &Heard) {
-        let mut heard = heard.clone();
-        heard.changes.iter_mut().for_each(|all| all.retain(|change| is_of_clients(change.db)));
-        tracking::tell(worker, &self.shared, None, |copies| copies.hear(&heard, worker.now().wall));
+    fn keys_changed(&self, worker: &Rc<Worker>, notification: &WriteNotifications) {
+        let mut notification = notification.clone();
+        notification.changes.iter_mut().for_each(|all| all.retain(|change| is_client_db(change.db)));
+        tracking::invalidate(worker, &self.shared, None, |tracking_table| {
+            tracking_table.apply_notifications(&notification, worker.now().wall)
+        });
     }
 
     fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]) {
-        notifications::tell_evicted(worker, &self.shared, db, key);
+        notifications::notify_evicted(worker, &self.shared, db, key);
     }
 
-    fn outdate(
+    fn invalidate(
         &self,
         worker: &Rc<Worker>,
-        outdated: &[Outdated],
+        invalidations: &[Invalidation],
         changed_by: Option<u64>,
-    ) -> Vec<(Reader, Vec<Outdated>)> {
+    ) -> Vec<(TrackingClientId, Vec<Invalidation>)> {
         let mut redirected = Vec::new();
-        for keys in outdated.chunk_by(|one, next| one.reader == next.reader) {
-            let Some(connection) = keys.first().and_then(|first| self.of(first.reader)) else { continue };
+        for keys in invalidations.chunk_by(|one, next| one.client == next.client) {
+            let Some(connection) = keys.first().and_then(|first| self.by_handle(first.client)) else {
+                continue;
+            };
             let session = &mut *connection.session.borrow_mut();
-            let by_itself = changed_by == Some(session.settings.id);
-            let keys: Vec<Outdated> =
+            let is_own_change = changed_by == Some(session.settings.id);
+            let keys: Vec<Invalidation> =
                 keys.iter().filter(|key| session.settings.may_receive(key)).cloned().collect();
             match &session.settings.tracking {
                 _ if keys.is_empty() => {}
                 None => {}
-                Some(tracking) if tracking.no_loop && by_itself => {}
-                Some(Tracking { redirect: Some(to), .. }) => redirected.push((to.reader, keys)),
+                Some(tracking) if tracking.no_loop && is_own_change => {}
+                Some(ClientTracking { redirect: Some(target), .. }) => redirected.push((target.handle, keys)),
                 Some(_) => {
-                    session.tell_outdated(&keys);
+                    session.send_invalidations(&keys);
                     self.send_invalidations(&connection, session);
                 }
             }
         }
-        worker.turn_due();
+        worker.schedule_tick_end();
         redirected
     }
 
-    fn outdate_for_other(&self, worker: &Rc<Worker>, reader: Reader, outdated: &[Outdated]) -> bool {
-        let Some(connection) = self.of(reader) else { return false };
+    fn invalidate_redirected(
+        &self,
+        worker: &Rc<Worker>,
+        handle: TrackingClientId,
+        invalidations: &[Invalidation],
+    ) -> bool {
+        let Some(connection) = self.by_handle(handle) else { return false };
         let session = &mut *connection.session.borrow_mut();
-        session.tell_for_other(outdated);
+        session.send_redirected_invalidations(invalidations);
         self.send_invalidations(&connection, session);
-        worker.turn_due();
+        worker.schedule_tick_end();
         true
     }
 
-    fn redirect_broken(&self, worker: &Rc<Worker>, reader: Reader) {
-        let Some(connection) = self.of(reader) else { return };
-        connection.session.borrow_mut().lose_redirect();
+    fn redirect_broken(&self, worker: &Rc<Worker>, handle: TrackingClientId) {
+        let Some(connection) = self.by_handle(handle) else { return };
+        connection.session.borrow_mut().mark_redirect_broken();
         self.mark_dirty(&connection);
-        worker.turn_due();
+        worker.schedule_tick_end();
     }
 
-    fn take_posts(self: Rc<Self>, worker: &Rc<Worker>) {
-        spawn_local(self.take_all_posts(Rc::clone(worker)));
+    fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>) {
+        spawn_local(self.drain_deliveries(Rc::clone(worker)));
     }
 
-    fn introduce(&self, turn: &mut Turn<'_>, peer: NodeId) {
-        self.tell_all(turn, peer);
+    fn send_subscriptions(&self, tick: &mut Tick<'_>, peer: NodeId) {
+        self.announce_all_subscriptions(tick, peer);
     }
 
     fn topology_changed(&self, worker: &Rc<Worker>) {
-        worker.step(|turn| self.follow_ring(turn));
+        worker.step(|tick| self.sync_with_ring(tick));
     }
 
-    fn take_step(
+    fn handle_pubsub_message(
         &self,
-        turn: &mut Turn<'_>,
+        tick: &mut Tick<'_>,
         from: (NodeId, LinkId),
         request: RequestId,
         bytes: &[u8],
     ) -> Result<(), Malformed> {
-        self.take(turn, from, request, bytes)
+        self.handle_pubsub_message(tick, from, request, bytes)
     }
 
-    fn run(self: Rc<Self>, worker: &Rc<Worker>, asker: Asker, commands: &[u8]) {
-        self.run_for(worker, asker, commands);
+    fn run(self: Rc<Self>, worker: &Rc<Worker>, requester: RequestOrigin, commands: &[u8]) {
+        self.run_forwarded_request(worker, requester, commands);
     }
 
     fn link_closed(&self, worker: &Worker, link: LinkId) {
-        self.shared.channels.lock().forget((worker.index, link));
+        self.shared.channels.lock().remove_source((worker.index, link));
     }
 
-    fn resume(&self, turn: &mut Turn<'_>) {
-        for place in self.resumable.take() {
-            let Some(connection) = self.get(place).filter(|connection| !connection.is_closed()) else {
+    fn resume(&self, tick: &mut Tick<'_>) {
+        for index in self.resumable.take() {
+            let Some(connection) = self.get(index).filter(|connection| !connection.is_closed()) else {
                 continue;
             };
-            self.pump_within(turn, &connection);
-            if connection.takes_input(turn.config) {
+            self.pump_in_tick(tick, &connection);
+            if connection.accepts_input(tick.config) {
                 connection.wake_reader();
             }
         }
@@ -394,23 +412,23 @@ impl Clients for Connections {
         !self.resumable.borrow().is_empty()
     }
 
-    fn are_in_line(&self) -> bool {
-        !self.line.borrow().is_empty()
+    fn are_backpressured(&self) -> bool {
+        !self.waiting_for_peers.borrow().is_empty()
     }
 
-    fn leave_line(&self) {
-        for place in self.line.take() {
-            if let Some(connection) = self.get(place) {
-                connection.is_in_line.set(false);
-                self.resume_later(place);
+    fn release_backpressured(&self) {
+        for index in self.waiting_for_peers.take() {
+            if let Some(connection) = self.get(index) {
+                connection.is_waiting_for_peers.set(false);
+                self.resume_later(index);
             }
         }
     }
 
     fn flush(&self, worker: &Rc<Worker>) {
         let mut dirty = self.dirty.take();
-        for place in dirty.drain(..) {
-            if let Some(connection) = self.get(place) {
+        for index in dirty.drain(..) {
+            if let Some(connection) = self.get(index) {
                 connection.flush(worker);
             }
         }
@@ -422,26 +440,27 @@ impl Clients for Connections {
 
     fn close_overdue(&self, now: MonoMicros, config: &Config) {
         for connection in self.all() {
-            connection.note_buffers();
-            let overdue = connection.session.borrow().overdue(now, config);
-            if let Some(reason) = overdue {
+            connection.record_buffer_sizes();
+            let close_reason = connection.session.borrow().close_reason(now, config);
+            if let Some(reason) = close_reason {
                 tracing::debug!(client = %connection.session.borrow().entry.address, "closing a client: {reason}");
                 connection.close();
             }
             if connection.is_full() {
-                connection.look_at_unread(&connection.session.borrow(), now, config);
+                connection.enforce_output_limit(&connection.session.borrow(), now, config);
             }
         }
     }
 
-    fn end(&self) {
+    fn stop_accepting(&self) {
         self.all().iter().for_each(|connection| connection.session.borrow_mut().end());
     }
 
     fn are_busy(&self) -> bool {
-        let is_waiting =
-            |one: &Rc<Connection>| !one.is_closed() && one.session.borrow().pipeline.waiting() > 0;
-        self.http.busy.get() > 0 || self.all().iter().any(is_waiting)
+        let is_waiting = |connection: &Rc<Connection>| {
+            !connection.is_closed() && connection.session.borrow().pipeline.in_flight() > 0
+        };
+        self.http.requests_in_flight.get() > 0 || self.all().iter().any(is_waiting)
     }
 
     fn close(&self) {

@@ -1,4 +1,4 @@
-//! Memory accounting for commands and transactions, against the node's [budget](super::shared::Shared::request_memory).
+//! Memory accounting for commands and transactions, against the node's [budget](super::shared::SharedState::request_memory).
 //!
 //! A command whose memory is not proportional to its request counts it in a [`Footprint`] while it builds its result.
 //! `docs/limits.md` states the rules.
@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use gyre_protocol::{BudgetExhausted, Reservation, UNCOUNTED_BYTES};
 use gyre_storage::{KeyRef, Record};
 
-use crate::client::commands::{CommandError, Context};
+use crate::client::commands::{CommandContext, CommandError};
 
 /// The error of a request that does not fit in the budget.
 pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node has left for requests in progress, and \
@@ -16,10 +16,10 @@ pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node
 
 /// What an entry of a read set takes besides the key's name and record.
 const READ_ENTRY_BYTES: usize = 256;
-/// The part of a key name beyond this length counts [`LONG_NAME_WEIGHT`] more times. A commit copies a name into its
+/// The part of a key name beyond this length counts [`LONG_NAME_COST_FACTOR`] more times. A commit copies a name into its
 /// messages, intents, rows, index blocks and hints, and unlike a long value, all of that happens on the event loop.
 const SHORT_NAME_BYTES: usize = 1 << 10;
-const LONG_NAME_WEIGHT: usize = 32;
+const LONG_NAME_COST_FACTOR: usize = 32;
 
 /// The memory that one command or one transaction holds. Dropping it returns that memory to the budget.
 #[derive(Default)]
@@ -44,14 +44,14 @@ impl Footprint {
     ///
     /// # Errors
     /// The budget is exhausted. The transaction of `cx`, if there is one, is aborted.
-    pub fn add_value(&self, cx: &Context, bytes: usize) -> Result<(), CommandError> {
+    pub fn add_value(&self, cx: &CommandContext, bytes: usize) -> Result<(), CommandError> {
         let largest_bytes = self.0.borrow().largest_bytes.max(bytes);
         self.0.borrow_mut().largest_bytes = largest_bytes;
         self.add_values(cx, bytes)
     }
 
     /// As [`Footprint::add_value`], for many values that take `bytes` together.
-    pub fn add_values(&self, cx: &Context, bytes: usize) -> Result<(), CommandError> {
+    pub fn add_values(&self, cx: &CommandContext, bytes: usize) -> Result<(), CommandError> {
         let usage = &mut *self.0.borrow_mut();
         usage.produced_bytes = usage.produced_bytes.saturating_add(bytes);
         usage.reserve(cx)
@@ -63,7 +63,7 @@ impl Footprint {
     /// # Errors
     /// As [`Footprint::add_value`].
     pub fn of_expansion(
-        cx: &Context,
+        cx: &CommandContext,
         value_bytes: usize,
         source_bytes: usize,
     ) -> Result<Footprint, CommandError> {
@@ -82,11 +82,16 @@ impl Footprint {
     ///
     /// # Errors
     /// As [`Footprint::add_value`].
-    pub fn add_read(&self, cx: &Context, key: KeyRef<'_>, record: &Record) -> Result<(), CommandError> {
+    pub fn add_read(
+        &self,
+        cx: &CommandContext,
+        key: KeyRef<'_>,
+        record: &Record,
+    ) -> Result<(), CommandError> {
         let (usage, node, bytes) = (&mut *self.0.borrow_mut(), cx.node(), record.bytes());
         let is_cached = record.elements().is_some()
             && usage.cached_bytes + bytes <= node.config.load().row_cache_size
-            && node.rings.load().present.replicas(key.slot()).contains(&node.id);
+            && node.rings.load().current.replicas(key.slot()).contains(&node.id);
         if is_cached {
             usage.cached_bytes += bytes;
         } else {
@@ -94,7 +99,7 @@ impl Footprint {
             usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
         }
         let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES);
-        usage.read_bytes += READ_ENTRY_BYTES + key.key.len() + LONG_NAME_WEIGHT * long_name_bytes;
+        usage.read_bytes += READ_ENTRY_BYTES + key.key.len() + LONG_NAME_COST_FACTOR * long_name_bytes;
         usage.reserve(cx)
     }
 }
@@ -107,7 +112,7 @@ impl Usage {
         self.read_bytes.max(self.produced_bytes.saturating_add(copies))
     }
 
-    fn reserve(&mut self, cx: &Context) -> Result<(), CommandError> {
+    fn reserve(&mut self, cx: &CommandContext) -> Result<(), CommandError> {
         let bytes = self.charged_bytes();
         if bytes <= UNCOUNTED_BYTES {
             return Ok(());
@@ -120,7 +125,7 @@ impl Usage {
 
 /// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one. Redis has no
 /// such limits, so its clients do not expect a transaction to continue after one of its writes has failed for this reason.
-pub fn over_limit(cx: &Context, error: CommandError) -> CommandError {
+pub fn over_limit(cx: &CommandContext, error: CommandError) -> CommandError {
     if let Some(transaction) = cx.transaction() {
         transaction.abort(&error);
     }

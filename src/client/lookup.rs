@@ -1,24 +1,24 @@
-//! Commands that only read one collection go straight to the coordinator, as [`GET`](super::hot::get) does. They are run on the record that
+//! Commands that only read one collection go straight to the coordinator, as [`GET`](super::fast_path::get) does. They are run on the record that
 //! comes back. Only a large collection that is not at hand takes a task.
 
 use std::rc::Rc;
 
-use gyre_cluster::coordinator::Wanted;
+use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::message::Levels;
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_protocol::{Reply, Writer};
-use gyre_storage::{Extent, KeyRef};
+use gyre_storage::{KeyRef, Projection};
 
 use crate::client::commands::context::unexpected;
-use crate::client::commands::{Arguments, Context, elements};
-use crate::client::hot::Request;
+use crate::client::commands::{Arguments, CommandContext, elements};
+use crate::client::fast_path::FastPathRequest;
 use crate::client::pipeline::Access;
-use crate::client::render::{Render, write_answer};
-use crate::client::session::{Session, Taken};
-use crate::worker::Turn;
+use crate::client::render::{ReplyShape, write_collection_reply};
+use crate::client::session::{Dispatch, Session};
+use crate::worker::Tick;
 
 /// A command that waits for its record, with the settings of its time.
-pub struct Lookup {
+pub struct CollectionRead {
     sequence: u32,
     db: u8,
     levels: Levels,
@@ -26,51 +26,60 @@ pub struct Lookup {
 }
 
 /// A command on one collection, which it only reads.
-pub fn run(Request { session, command, args, turn }: Request<'_, '_>) -> Option<Taken> {
+pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
-    let key = KeyRef::new(db, args.arg(1)).to(Extent::Ready);
-    if !session.pipeline.may_begin(key.hash64(), Access::Read) {
-        return Some(Taken::Blocked);
+    let key = KeyRef::new(db, args.arg(1)).with_projection(Projection::WholeIfReady);
+    if !session.pipeline.may_start(key.hash64(), Access::Read) {
+        return Some(Dispatch::Blocked);
     }
-    let sequence = session.begin(command, key.hash64(), Access::Read, Render::Custom, turn);
-    session.lookups.push_back(Lookup { sequence, db, levels, arguments: args.to_owned() });
-    turn.core.read(turn.shell, turn.now, session.tag(sequence), key, Wanted::Record, levels.reading());
-    Some(Taken::Yes)
+    let sequence = session.begin(command, key.hash64(), Access::Read, ReplyShape::Custom, tick);
+    session.lookups.push_back(CollectionRead { sequence, db, levels, arguments: args.to_owned() });
+    tick.core.read(tick.shell, tick.now, session.tag(sequence), key, ReadMode::Record, levels.read_level());
+    Some(Dispatch::Started)
 }
 
 impl Session {
     /// The lookup that has this number, if it is one.
-    pub(super) fn take_lookup(&mut self, sequence: u32) -> Option<Lookup> {
-        let place = self.lookups.iter().position(|lookup| lookup.sequence == sequence)?;
-        self.lookups.remove(place)
+    pub(super) fn take_lookup(&mut self, sequence: u32) -> Option<CollectionRead> {
+        let index = self.lookups.iter().position(|lookup| lookup.sequence == sequence)?;
+        self.lookups.remove(index)
     }
 
     /// Answers `lookup` by the `outcome` of its read.
-    pub(super) fn complete_lookup(&mut self, lookup: Lookup, outcome: &Outcome, turn: &mut Turn<'_>) {
-        let (sequence, arguments, now) = (lookup.sequence, &lookup.arguments, turn.now.wall);
-        let answer = match outcome {
+    pub(super) fn complete_lookup(&mut self, lookup: CollectionRead, outcome: &Outcome, tick: &mut Tick<'_>) {
+        let (sequence, arguments, now) = (lookup.sequence, &lookup.arguments, tick.now.wall);
+        let result = match outcome {
             Outcome::Record(record) => {
                 self.connections.metrics.count_lookup(record.is_live(now));
                 elements::read_in(record, now, arguments.get(0), &Vec::from_iter(arguments.from(2)))
             }
-            Outcome::Failed(Failure::Large) => return self.leave_to_task(lookup, turn),
+            Outcome::Failed(Failure::LargeCollection) => return self.run_as_task(lookup, tick),
             other => Err(unexpected(other.clone())),
         };
-        match answer {
-            Ok(answer) => {
-                let write = |writer: &mut Writer<'_>| write_answer(&answer, writer);
-                self.complete_by(sequence, write, None, arguments, turn);
+        match result {
+            Ok(result) => {
+                let write = |writer: &mut Writer<'_>| write_collection_reply(&result, writer);
+                self.complete_with(sequence, write, None, arguments, tick);
             }
-            Err(error) => self.complete_reply(sequence, &error.into(), &[], arguments, turn),
+            Err(error) => self.complete_reply(sequence, &error.into(), &[], arguments, tick),
         }
     }
 
-    fn leave_to_task(&self, Lookup { sequence, db, levels, arguments }: Lookup, turn: &Turn<'_>) {
-        let cx = Context::alone(Rc::clone(turn.worker), Rc::clone(&self.connections), db, levels);
-        let place = (self.index, sequence);
+    fn run_as_task(
+        &self,
+        CollectionRead { sequence, db, levels, arguments }: CollectionRead,
+        tick: &Tick<'_>,
+    ) {
+        let cx = CommandContext::without_connection(
+            Rc::clone(tick.worker),
+            Rc::clone(&self.connections),
+            db,
+            levels,
+        );
+        let target = (self.index, sequence);
         tokio::task::spawn_local(async move {
             let reply = elements::run(&cx, &arguments).await.unwrap_or_else(Reply::from);
-            cx.connections().complete_reply(cx.worker(), place, &reply, &[], &arguments);
+            cx.connections().complete_reply(cx.worker(), target, &reply, &[], &arguments);
         });
     }
 }

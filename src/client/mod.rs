@@ -17,11 +17,11 @@ pub mod table;
 pub mod tracking;
 
 pub mod batch;
-pub mod hot;
+pub mod fast_path;
 pub mod lookup;
 
 mod http;
-mod jobs;
+mod transaction_request;
 
 pub mod commands;
 
@@ -29,17 +29,17 @@ pub mod pipeline;
 pub mod render;
 
 mod acknowledgements;
-mod errands;
+mod connection_table;
 mod footprint;
 pub mod health;
 pub mod metrics;
+pub mod monitoring;
 mod notifications;
-mod patience;
-mod places;
 pub mod registry;
+mod rpc;
 pub mod scripts;
-pub mod seeing;
 pub mod settings;
 pub mod shared;
 pub mod slowlog;
+mod timeouts;
 mod transaction;

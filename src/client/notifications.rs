@@ -8,32 +8,34 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_cluster::channels::Kind;
+use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_collections::stream;
 use gyre_protocol::{Args, Reply, integer};
-use gyre_storage::{Cell, ExpiryCursor, Extent, KeyRef, Place, Record, StorageError, Store, UnixMillis};
+use gyre_storage::{
+    Cell, ElementId, ExpiryCursor, KeyRef, Projection, Record, StorageError, Store, UnixMillis,
+};
 
 use crate::client::channels;
-use crate::client::commands::Context;
-use crate::client::commands::words::is;
-use crate::client::shared::Shared;
+use crate::client::commands::CommandContext;
+use crate::client::commands::args::is;
+use crate::client::shared::SharedState;
 use crate::client::table::Command;
 use crate::config::KeyEvents;
 use crate::worker::Worker;
-use crate::worker::turn::blocking;
+use crate::worker::tick::blocking;
 
 /// How often is looked which keys have expired: more often than they could be swept unseen.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while neither notifications nor client-side caching need expiry events.
-const LOOK_EVERY_IDLE: Duration = Duration::from_secs(1);
+const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 /// What is told of a consumer that there was not before.
 const NEW_CONSUMER: &str = "xgroup-createconsumer";
 /// So many that have expired are looked at at a time.
-const EXPIRED_MAX: usize = 1_000;
+const EXPIRED_BATCH_MAX: usize = 1_000;
 
 /// A key that a command may change.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct WrittenKey {
     db: u8,
     key: Vec<u8>,
     class: char,
@@ -42,28 +44,29 @@ pub struct Written {
 }
 
 /// The keys that `command` may change, which runs in database `db`.
-pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<Written> {
+pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
     // Redis says that XREADGROUP only reads.
-    let is_written =
-        |(_, flags): &(usize, crate::client::table::Words)| !flags.has("RO") || command.name == "xreadgroup";
+    let is_written = |(_, flags): &(usize, crate::client::table::FlagSet)| {
+        !flags.contains("RO") || command.name == "xreadgroup"
+    };
     let events = events_of(command, args);
     let keys = command.keys(args).filter(is_written).map(|(index, _)| args.arg(index).to_vec());
     let mut written = Vec::new();
     for (at, key) in keys.enumerate() {
         let event = events.get(at).or(events.last()).cloned().unwrap_or_default();
-        written.push(Written { db, key, class: command.event_class(), event });
+        written.push(WrittenKey { db, key, class: command.event_class(), event });
     }
     // Of these the other database is an argument.
     let other = match command.name {
         "move" => Some(args.arg(2)),
-        "copy" => args.iter().skip_while(|word| !is(word, "DB")).nth(1),
+        "copy" => args.iter().skip_while(|arg| !is(arg, "DB")).nth(1),
         _ => None,
     };
     let other = other.and_then(integer).and_then(|db| u8::try_from(db).ok());
     match (command.name, other, written.first_mut()) {
         ("copy", Some(db), Some(copy)) => copy.db = db,
         ("move", Some(db), Some(from)) => {
-            let to = Written { db, key: from.key.clone(), class: from.class, event: "move_to".into() };
+            let to = WrittenKey { db, key: from.key.clone(), class: from.class, event: "move_to".into() };
             written.push(to);
         }
         _ => {}
@@ -73,8 +76,8 @@ pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<Written> {
 
 /// What Redis calls a change by `command` of its first key, of the second, ….
 fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
-    let end = |word: &[u8], left: &str, right: &str| if is(word, "LEFT") { left } else { right }.to_string();
-    let one = match command.name {
+    let end = |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
+    let event = match command.name {
         "bitop" | "getset" | "mset" | "msetnx" | "psetex" | "setex" | "setnx" | "vc.set" => "set",
         "incr" | "decr" | "decrby" => "incrby",
         "bitfield" => "setbit",
@@ -89,9 +92,9 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
         "rpushx" => "rpush",
         "sort" => "sortstore",
         "zincrby" => "zincr",
-        "zmpop" if args.iter().any(|word| is(word, "MAX")) => "zpopmax",
+        "zmpop" if args.iter().any(|arg| is(arg, "MAX")) => "zpopmax",
         "zmpop" => "zpopmin",
-        "lmpop" if args.iter().any(|word| is(word, "LEFT")) => "lpop",
+        "lmpop" if args.iter().any(|arg| is(arg, "LEFT")) => "lpop",
         "lmpop" => "rpop",
         "lmove" => {
             return vec![end(args.arg(3), "lpop", "rpop"), end(args.arg(4), "lpush", "rpush")];
@@ -101,35 +104,35 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
         "smove" => return vec!["srem".into(), "sadd".into()],
         "xautoclaim" | "xclaim" | "xreadgroup" => NEW_CONSUMER,
         group if group.starts_with("xgroup|") => return vec![group.replace('|', "-")],
-        own => own,
+        own_event => own_event,
     };
-    vec![one.into()]
+    vec![event.into()]
 }
 
-impl Written {
+impl WrittenKey {
     /// What has happened to the key, in order: class and name of each event.
     fn events(&self, before: &Record, after: &Record, now: UnixMillis) -> Vec<(char, &str)> {
-        let (was_there, is_there) = (before.is_live(now), after.is_live(now));
-        if before.digest() == after.digest() || !was_there && !is_there {
+        let (existed, exists) = (before.is_live(now), after.is_live(now));
+        if before.digest() == after.digest() || !existed && !exists {
             return Vec::new();
         }
-        let own = (self.class, self.event.as_str());
+        let own_event = (self.class, self.event.as_str());
         // Others change consumers without a word, and trim on their way.
         let consumers = |record: &Record| record.elements().map_or(0, stream::consumers);
         if self.event == "xack" || self.event == NEW_CONSUMER && consumers(after) <= consumers(before) {
             return Vec::new();
         }
         let expiry = after.expiry(now);
-        let takes_out = matches!(self.class, 'h' | 'l' | 's' | 'z') && !self.event.ends_with("store");
+        let removes_elements = matches!(self.class, 'h' | 'l' | 's' | 'z') && !self.event.ends_with("store");
         let mut events = Vec::new();
-        if !was_there {
+        if !existed {
             events.push(('n', "new"));
         }
         match self.event.as_str() {
-            "expire" if is_there && expiry.is_none() => events.push(('g', "persist")),
-            "rename_from" | "move_from" => events.push(own),
-            _ if is_there => events.push(own),
-            _ if takes_out => events.extend([own, ('g', "del")]),
+            "expire" if exists && expiry.is_none() => events.push(('g', "persist")),
+            "rename_from" | "move_from" => events.push(own_event),
+            _ if exists => events.push(own_event),
+            _ if removes_elements => events.extend([own_event, ('g', "del")]),
             _ => events.push(('g', "del")),
         }
         let entries = |record: &Record| record.elements().map_or(0, stream::length);
@@ -144,22 +147,30 @@ impl Written {
 }
 
 /// Runs a command that may change these keys, and publishes what it has done.
-pub async fn observe(cx: &Context, written: Vec<Written>, command: impl Future<Output = Reply>) -> Reply {
-    let chosen = cx.node().config.load().notify_keyspace_events;
+pub async fn observe(
+    cx: &CommandContext,
+    written: Vec<WrittenKey>,
+    command: impl Future<Output = Reply>,
+) -> Reply {
+    let enabled = cx.node().config.load().notify_keyspace_events;
     let mut before = Vec::new();
-    for Written { db, key, .. } in &written {
-        before.push(cx.look(*db, key).await);
+    for WrittenKey { db, key, .. } in &written {
+        before.push(cx.peek(*db, key).await);
     }
     let reply = command.await;
-    for (one, before) in written.iter().zip(before) {
+    for (written_key, before) in written.iter().zip(before) {
         // Of what cannot be read nothing is told.
-        let (Some(before), Some(after)) = (before, cx.look(one.db, &one.key).await) else { continue };
-        for (class, event) in one.events(&before, &after, cx.now()) {
-            if chosen.has(class) {
-                for (channel, message) in posts(chosen, (one.db, &one.key), event) {
+        let (Some(before), Some(after)) = (before, cx.peek(written_key.db, &written_key.key).await) else {
+            continue;
+        };
+        for (class, event) in written_key.events(&before, &after, cx.now()) {
+            if enabled.has(class) {
+                for (channel, message) in event_messages(enabled, (written_key.db, &written_key.key), event) {
                     match cx.transaction() {
-                        Some(transaction) => transaction.post(cx, Kind::Channel, &channel, &message),
-                        None => post(cx.worker(), cx.shared(), &channel, &message).await,
+                        Some(transaction) => {
+                            transaction.queue_message(cx, SubscriptionKind::Channel, &channel, &message);
+                        }
+                        None => publish_event(cx.worker(), cx.shared(), &channel, &message).await,
                     }
                 }
             }
@@ -169,42 +180,43 @@ pub async fn observe(cx: &Context, written: Vec<Written>, command: impl Future<O
 }
 
 /// The messages that tell of an event, each with its channel.
-fn posts(chosen: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
+fn event_messages(enabled: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let by_key = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
     let by_event = format!("__keyevent@{db}__:{event}").into_bytes();
     let all = [('K', by_key, event.as_bytes()), ('E', by_event, key)].into_iter();
-    let chosen = all.filter(|(letter, ..)| chosen.has(*letter));
-    chosen.map(|(_, channel, message)| (channel, message.to_vec())).collect()
+    let enabled = all.filter(|(letter, ..)| enabled.has(*letter));
+    enabled.map(|(_, channel, message)| (channel, message.to_vec())).collect()
 }
 
-async fn post(worker: &Rc<Worker>, shared: &Arc<Shared>, channel: &[u8], message: &[u8]) {
+async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: &[u8], message: &[u8]) {
     // It is told at most once.
-    let _ = channels::publish(worker, shared, (Kind::Channel, channel), message).await;
+    let _ = channels::publish(worker, shared, (SubscriptionKind::Channel, channel), message).await;
 }
 
 /// Tells subscribers, and nodes whose clients keep copies, which keys expire, for as long as the node runs.
-pub async fn tell_expired(worker: Rc<Worker>, shared: Arc<Shared>) {
-    let mut told = worker.now().wall;
+pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
+    let mut checked_until = worker.now().wall;
     loop {
-        let chosen = worker.config().notify_keyspace_events;
-        let is_published = chosen.are_any() && chosen.has('x');
-        let is_wanted = is_published || worker.node().store.are_changes_asked();
-        tokio::time::sleep(if is_wanted { LOOK_EVERY } else { LOOK_EVERY_IDLE }).await;
+        let enabled = worker.config().notify_keyspace_events;
+        let is_published = enabled.is_enabled() && enabled.has('x');
+        let is_wanted = is_published || worker.node().store.is_change_log_polled();
+        tokio::time::sleep(if is_wanted { EXPIRY_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL_IDLE }).await;
         let now = worker.now().wall;
-        let mut next = Some(ExpiryCursor::at(std::mem::replace(&mut told, now)));
-        if !is_wanted && !worker.node().store.are_changes_asked() {
+        let mut next = Some(ExpiryCursor::at(std::mem::replace(&mut checked_until, now)));
+        if !is_wanted && !worker.node().store.is_change_log_polled() {
             continue;
         }
         while let Some(cursor) = next {
             let store = Arc::clone(&worker.node().store);
             // A store that fails says so elsewhere.
-            let (keys, behind) = blocking(move || expired(&store, cursor, now)).await.unwrap_or_default();
-            next = behind;
+            let (keys, next_cursor) =
+                blocking(move || expired(&store, cursor, now)).await.unwrap_or_default();
+            next = next_cursor;
             for (db, key) in keys {
                 worker.node().store.note_expired(KeyRef::new(db, &key));
-                if is_published && leads(&worker, KeyRef::new(db, &key)) {
-                    for (channel, message) in posts(chosen, (db, &key), "expired") {
-                        post(&worker, &shared, &channel, &message).await;
+                if is_published && is_primary(&worker, KeyRef::new(db, &key)) {
+                    for (channel, message) in event_messages(enabled, (db, &key), "expired") {
+                        publish_event(&worker, &shared, &channel, &message).await;
                     }
                 }
             }
@@ -213,12 +225,14 @@ pub async fn tell_expired(worker: Rc<Worker>, shared: Arc<Shared>) {
 }
 
 /// Tells subscribers that `key` was evicted.
-pub fn tell_evicted(worker: &Rc<Worker>, shared: &Arc<Shared>, db: u8, key: &[u8]) {
-    let chosen = worker.config().notify_keyspace_events;
-    if chosen.has('e') {
-        for (channel, message) in posts(chosen, (db, key), "evicted") {
+pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, key: &[u8]) {
+    let enabled = worker.config().notify_keyspace_events;
+    if enabled.has('e') {
+        for (channel, message) in event_messages(enabled, (db, key), "evicted") {
             let (worker, shared) = (Rc::clone(worker), Arc::clone(shared));
-            tokio::task::spawn_local(async move { post(&worker, &shared, &channel, &message).await });
+            tokio::task::spawn_local(
+                async move { publish_event(&worker, &shared, &channel, &message).await },
+            );
         }
     }
 }
@@ -232,32 +246,33 @@ fn expired(
     cursor: ExpiryCursor,
     now: UnixMillis,
 ) -> Result<(Keys, Option<ExpiryCursor>), StorageError> {
-    let (mut expired, (dues, next)) = (Keys::new(), store.expired_behind(cursor, now, EXPIRED_MAX)?);
-    for due in dues {
-        let record = store.read(KeyRef::new(due.db, &due.key).to(Extent::HEAD))?;
+    let (mut expired, (entries, next)) = (Keys::new(), store.expired_after(cursor, now, EXPIRED_BATCH_MAX)?);
+    for entry in entries {
+        let record =
+            store.read(KeyRef::new(entry.db, &entry.key).with_projection(Projection::NO_ELEMENTS))?;
         // The key may have been written or deleted since.
-        let present = match due.cell {
+        let current = match entry.cell {
             Cell::Register => record.register().map(|register| register.version),
-            Cell::Element { place: Place::DEADLINE } => {
-                record.elements().and_then(|elements| elements.version_of(Place::DEADLINE))
+            Cell::Element { id: ElementId::EXPIRY } => {
+                record.elements().and_then(|elements| elements.version_of(ElementId::EXPIRY))
             }
             _ => None,
         };
-        if present == Some(due.version) && !record.is_live(now) {
-            expired.insert((due.db, due.key));
+        if current == Some(entry.version) && !record.is_live(now) {
+            expired.insert((entry.db, entry.key));
         }
     }
     Ok((expired, next))
 }
 
 /// Whether this node is the first live one of the key's replicas.
-fn leads(worker: &Rc<Worker>, key: KeyRef<'_>) -> bool {
-    let (ring, here) = (worker.node().ring(), worker.node().id);
-    let first = worker.step(|turn| {
-        let is_live = |node: &&_| **node == here || turn.core.live_peers().contains(*node);
+fn is_primary(worker: &Rc<Worker>, key: KeyRef<'_>) -> bool {
+    let (ring, local_id) = (worker.node().ring(), worker.node().id);
+    let first = worker.step(|tick| {
+        let is_live = |node: &&_| **node == local_id || tick.core.live_peers().contains(*node);
         ring.replicas(key.slot()).iter().find(is_live).copied()
     });
-    first == Some(here)
+    first == Some(local_id)
 }
 
 #[cfg(test)]
@@ -268,12 +283,12 @@ mod tests {
     use super::*;
     use crate::client::table::resolve;
 
-    fn told(line: &str) -> Vec<(u8, String, char, String)> {
+    fn events_for(line: &str) -> Vec<(u8, String, char, String)> {
         let args: OwnedArgs = line.split(' ').collect();
         let written = written(resolve(args.args()).unwrap(), args.args(), 3);
         written
             .into_iter()
-            .map(|one| (one.db, String::from_utf8(one.key).unwrap(), one.class, one.event))
+            .map(|key| (key.db, String::from_utf8(key.key).unwrap(), key.class, key.event))
             .collect()
     }
 
@@ -300,38 +315,38 @@ mod tests {
                 .iter()
                 .map(|&(db, key, class, event)| (db, key.into(), class, event.into()))
                 .collect();
-            assert_eq!(told(line), expected, "{line}");
+            assert_eq!(events_for(line), expected, "{line}");
         }
     }
 
     fn record(clock: u64, value: Option<&[u8]>, expiry: Option<u64>) -> Record {
-        Record::of_register(Version { hlc: Hlc(clock), node: 1 }, expiry.map(UnixMillis), value)
+        Record::from_register(Version { hlc: Hlc(clock), node: 1 }, expiry.map(UnixMillis), value)
     }
 
     #[test]
-    fn what_has_become_of_a_key_says_what_is_told() {
+    fn events_follow_from_the_record_before_and_after() {
         let (none, one, other) = (Record::ABSENT, record(1, Some(b"1"), None), record(2, Some(b"2"), None));
-        let (gone, brief) = (record(3, None, None), record(4, Some(b"1"), Some(900)));
+        let (deleted, expiring) = (record(3, None, None), record(4, Some(b"1"), Some(900)));
         let events = |class, event: &str, before: &Record, after: &Record| -> String {
-            let written = Written { db: 0, key: Vec::new(), class, event: event.into() };
+            let written = WrittenKey { db: 0, key: Vec::new(), class, event: event.into() };
             let events = written.events(before, after, UnixMillis(100));
             events.iter().map(|(class, event)| format!("{class}:{event} ")).collect()
         };
-        for (class, event, before, after, told) in [
+        for (class, event, before, after, expected) in [
             ('$', "set", &none, &one, "n:new $:set "),
             ('$', "set", &one, &other, "$:set "),
-            ('$', "set", &one, &brief, "$:set g:expire "),
+            ('$', "set", &one, &expiring, "$:set g:expire "),
             ('$', "set", &one, &one, ""),
-            ('$', "set", &none, &gone, ""),
-            ('s', "srem", &one, &gone, "s:srem g:del "),
-            ('s', "sinterstore", &one, &gone, "g:del "),
-            ('g', "del", &one, &gone, "g:del "),
-            ('g', "expire", &one, &brief, "g:expire "),
-            ('g', "expire", &brief, &one, "g:persist "),
-            ('g', "expire", &one, &gone, "g:del "),
-            ('g', "rename_from", &one, &gone, "g:rename_from "),
+            ('$', "set", &none, &deleted, ""),
+            ('s', "srem", &one, &deleted, "s:srem g:del "),
+            ('s', "sinterstore", &one, &deleted, "g:del "),
+            ('g', "del", &one, &deleted, "g:del "),
+            ('g', "expire", &one, &expiring, "g:expire "),
+            ('g', "expire", &expiring, &one, "g:persist "),
+            ('g', "expire", &one, &deleted, "g:del "),
+            ('g', "rename_from", &one, &deleted, "g:rename_from "),
         ] {
-            assert_eq!(events(class, event, before, after), told, "{class} {event}");
+            assert_eq!(events(class, event, before, after), expected, "{class} {event}");
         }
     }
 

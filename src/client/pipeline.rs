@@ -12,7 +12,7 @@ use gyre_protocol::{Args, Reservation, Resp, Writer};
 use gyre_storage::KeyRef;
 
 use crate::client::footprint::resize;
-use crate::client::render::{Render, long_string, render};
+use crate::client::render::{ReplyShape, long_string, render};
 use crate::client::table::Command;
 
 /// How many commands of one connection may be under way at once.
@@ -45,7 +45,7 @@ const TAIL_BYTES_MAX: usize = 16 << 20;
 /// Pub/sub messages of at least this size are shared between subscribers. Shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 /// So much of a long string is put before the socket at a time.
-const FED_BYTES: usize = 512 << 10;
+const FEED_CHUNK_BYTES: usize = 512 << 10;
 
 /// What a command does to the one key it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,12 +54,12 @@ pub enum Access {
     /// Reads it from the disk, so the size of the reply is unknown. Runs alone on its key: each read would hold a copy.
     DiskRead,
     /// Writes it without reading: ordered by its version, not by its arrival.
-    Blind,
+    BlindWrite,
     /// Adds to it, serialised first come, first served by the key's first live replica.
     Add,
     /// Any other read-modify-write. A later, shorter message could arrive before its message, so it runs
     /// alone on its key.
-    Modify,
+    Rmw,
     /// Several keys, no key, or all of them: runs alone.
     Barrier,
 }
@@ -69,9 +69,9 @@ impl Access {
     pub fn of(command: &Command, args: Args<'_>, db: u8) -> (u64, Access) {
         let mut keys = command.keys(args);
         match (keys.next(), keys.next()) {
-            (Some((only, _)), None) if !command.is_alone => {
+            (Some((only, _)), None) if !command.is_barrier => {
                 let hash = KeyRef::new(db, args.arg(only)).hash64();
-                (hash, if command.flags.has("write") { Access::Modify } else { Access::Read })
+                (hash, if command.flags.contains("write") { Access::Rmw } else { Access::Read })
             }
             _ => (0, Access::Barrier),
         }
@@ -79,14 +79,14 @@ impl Access {
 
     /// Whether a command of this access may start while `earlier`, on the same key, is under way.
     fn allows_after(self, earlier: Access) -> bool {
-        self == earlier && matches!(self, Access::Read | Access::Blind | Access::Add)
+        self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Add)
     }
 }
 
 /// A command under way or answered out of turn.
-struct Started {
+struct ReplySlot {
     /// `None` once it is answered.
-    pending: Option<Pending>,
+    pending: Option<PendingCommand>,
     /// What its reply takes, or is expected to.
     bytes: usize,
     reply: Vec<u8>,
@@ -94,7 +94,7 @@ struct Started {
 
 /// What is needed to answer a command when its outcome arrives.
 #[derive(Clone, Copy)]
-pub struct Pending {
+pub struct PendingCommand {
     /// [`gyre_storage::KeyRef::hash64`] of its key; 0 for barriers.
     pub key_hash: u64,
     /// What it does to that key.
@@ -102,7 +102,7 @@ pub struct Pending {
     /// The protocol of its reply.
     pub resp: Resp,
     /// The shape of its reply.
-    pub render: Render,
+    pub render: ReplyShape,
     /// The command, for the metrics.
     pub command: &'static Command,
     /// When it began, in monotonic microseconds.
@@ -116,13 +116,13 @@ pub struct Pipeline {
     /// Replies in order, not yet sent.
     pub out: Vec<u8>,
     /// What follows them: a long string, which is not copied but for what is about to be sent, and what comes after it.
-    long: VecDeque<(Bytes, Vec<u8>)>,
-    started: VecDeque<Started>,
+    shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
+    slots: VecDeque<ReplySlot>,
     /// The sequence number of the first of them.
     head: u32,
-    waiting: usize,
+    in_flight: usize,
     /// Bytes of the replies of these commands, those that are expected included.
-    started_bytes: usize,
+    slot_bytes: usize,
     /// What a reply of unknown size is expected to be.
     expected_bytes: usize,
     /// The part of the node's memory budget that its replies hold.
@@ -136,11 +136,11 @@ impl Pipeline {
     pub fn starting_at(first: u32, memory: Reservation) -> Pipeline {
         Pipeline {
             out: Vec::new(),
-            long: VecDeque::new(),
-            started: VecDeque::new(),
+            shared_chunks: VecDeque::new(),
+            slots: VecDeque::new(),
             head: first,
-            waiting: 0,
-            started_bytes: 0,
+            in_flight: 0,
+            slot_bytes: 0,
             expected_bytes: EXPECTED_BYTES_START,
             memory,
             is_over_budget: false,
@@ -149,25 +149,26 @@ impl Pipeline {
 
     /// The number that the next command gets.
     pub fn next_sequence(&self) -> u32 {
-        self.head.wrapping_add(u32::try_from(self.started.len()).unwrap_or(u32::MAX))
+        self.head.wrapping_add(u32::try_from(self.slots.len()).unwrap_or(u32::MAX))
     }
 
     /// Whether another command may begin, as far as memory for replies goes.
-    pub fn has_room(&self) -> bool {
-        self.unsent() + self.started_bytes
+    pub fn has_capacity(&self) -> bool {
+        self.unsent() + self.slot_bytes
             < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_BYTES_MAX }
     }
 
     /// How many bytes may leave as soon as the socket takes them, with those in `out` that have.
     pub fn unsent(&self) -> usize {
-        let long: usize = self.long.iter().map(|(string, then)| string.len() + then.len()).sum();
-        self.out.len() + long
+        let shared_bytes: usize =
+            self.shared_chunks.iter().map(|(string, following)| string.len() + following.len()).sum();
+        self.out.len() + shared_bytes
     }
 
     /// Reserves memory for the buffered replies and `bytes` more. Returns whether the budget has room for that.
     fn reserve(&mut self, bytes: usize) -> bool {
-        let early: usize = self.started.iter().map(|started| started.reply.len()).sum();
-        let held = self.unsent() + early + bytes;
+        let out_of_order_bytes: usize = self.slots.iter().map(|slot| slot.reply.len()).sum();
+        let held = self.unsent() + out_of_order_bytes + bytes;
         let counted = held.saturating_sub(UNCOUNTED_OUTPUT_BYTES).next_multiple_of(UNCOUNTED_OUTPUT_BYTES);
         self.is_over_budget = resize(&mut self.memory, counted).is_err();
         !self.is_over_budget
@@ -194,7 +195,7 @@ impl Pipeline {
 
     /// Frees the output of a connection that is closed.
     pub fn discard_output(&mut self) {
-        (self.out, self.long) = Default::default();
+        (self.out, self.shared_chunks) = Default::default();
         self.release();
     }
 
@@ -205,41 +206,43 @@ impl Pipeline {
 
     /// Moves what is next of long strings to `out`. Answers whether there is more.
     pub fn feed(&mut self) -> bool {
-        while self.out.len() < FED_BYTES
-            && let Some((string, then)) = self.long.front_mut()
+        while self.out.len() < FEED_CHUNK_BYTES
+            && let Some((string, following)) = self.shared_chunks.front_mut()
         {
-            self.out.extend_from_slice(&string.split_to(string.len().min(FED_BYTES)));
+            self.out.extend_from_slice(&string.split_to(string.len().min(FEED_CHUNK_BYTES)));
             if string.is_empty() {
-                self.out.append(then);
-                self.long.pop_front();
+                self.out.append(following);
+                self.shared_chunks.pop_front();
             }
         }
-        !self.long.is_empty()
+        !self.shared_chunks.is_empty()
     }
 
     /// Where the next reply goes.
     fn tail(&mut self) -> &mut Vec<u8> {
         // Appending to a large buffer would double it, so a new one begins.
-        match self.long.back_mut() {
-            None if self.out.len() >= TAIL_BYTES_MAX => self.long.push_back((Bytes::new(), Vec::new())),
-            Some((_, then)) if then.len() >= TAIL_BYTES_MAX => {
-                let full = std::mem::take(then);
-                self.long.push_back((full.into(), Vec::new()));
+        match self.shared_chunks.back_mut() {
+            None if self.out.len() >= TAIL_BYTES_MAX => {
+                self.shared_chunks.push_back((Bytes::new(), Vec::new()));
+            }
+            Some((_, following)) if following.len() >= TAIL_BYTES_MAX => {
+                let full = std::mem::take(following);
+                self.shared_chunks.push_back((full.into(), Vec::new()));
             }
             _ => {}
         }
-        self.long.back_mut().map_or(&mut self.out, |(_, then)| then)
+        self.shared_chunks.back_mut().map_or(&mut self.out, |(_, following)| following)
     }
 
     /// Whether a command of this access on this key may begin now.
-    pub fn may_begin(&self, key_hash: u64, access: Access) -> bool {
-        if self.waiting == 0 {
+    pub fn may_start(&self, key_hash: u64, access: Access) -> bool {
+        if self.in_flight == 0 {
             return true;
         }
-        if access == Access::Barrier || self.started.len() >= IN_FLIGHT_MAX {
+        if access == Access::Barrier || self.slots.len() >= IN_FLIGHT_MAX {
             return false;
         }
-        self.started.iter().filter_map(|started| started.pending.as_ref()).all(|earlier| {
+        self.slots.iter().filter_map(|slot| slot.pending.as_ref()).all(|earlier| {
             earlier.access != Access::Barrier
                 && (earlier.key_hash != key_hash || access.allows_after(earlier.access))
         })
@@ -247,33 +250,33 @@ impl Pipeline {
 
     /// Whether the command that began last reads one key, and is under way.
     pub fn is_reading(&self) -> bool {
-        let last = self.started.back().and_then(|started| started.pending.as_ref());
+        let last = self.slots.back().and_then(|slot| slot.pending.as_ref());
         last.is_some_and(|last| matches!(last.access, Access::Read | Access::DiskRead))
     }
 
     /// Takes a command in; its outcome is handed to [`Pipeline::complete`] under the returned sequence number.
-    pub fn begin(&mut self, pending: Pending) -> u32 {
+    pub fn begin(&mut self, pending: PendingCommand) -> u32 {
         let sequence = self.next_sequence();
         let bytes = if pending.render.is_short() { 0 } else { self.expected_bytes };
-        self.started_bytes += bytes;
-        self.started.push_back(Started { pending: Some(pending), bytes, reply: Vec::new() });
-        self.waiting += 1;
+        self.slot_bytes += bytes;
+        self.slots.push_back(ReplySlot { pending: Some(pending), bytes, reply: Vec::new() });
+        self.in_flight += 1;
         sequence
     }
 
     /// The reply of the command that began last may be long.
     pub fn expect_long(&mut self) {
         self.expect(self.expected_bytes.max(EXPECTED_BYTES_DISK));
-        if let Some(pending) = self.started.back_mut().and_then(|started| started.pending.as_mut()) {
+        if let Some(pending) = self.slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
             pending.access = Access::DiskRead;
         }
     }
 
     /// The reply of the command that began last will have about so many bytes.
     pub fn expect(&mut self, bytes: usize) {
-        if let Some(started) = self.started.back_mut() {
-            self.started_bytes = self.started_bytes - started.bytes + bytes;
-            started.bytes = bytes;
+        if let Some(slot) = self.slots.back_mut() {
+            self.slot_bytes = self.slot_bytes - slot.bytes + bytes;
+            slot.bytes = bytes;
         }
     }
 
@@ -284,7 +287,7 @@ impl Pipeline {
         outcome: &Outcome,
         now_wall_ms: u64,
     ) -> Option<(&'static Command, u64)> {
-        let next = self.started.front().and_then(|started| started.pending.as_ref());
+        let next = self.slots.front().and_then(|slot| slot.pending.as_ref());
         if sequence == self.head
             && next.is_some_and(|next| !next.silent)
             && let Some(string) = long_string(outcome, now_wall_ms)
@@ -292,7 +295,7 @@ impl Pipeline {
             let length = string.len();
             if self.reserve(length) {
                 self.tail().extend_from_slice(format!("${length}\r\n").as_bytes());
-                self.long.push_back((string, b"\r\n".to_vec()));
+                self.shared_chunks.push_back((string, b"\r\n".to_vec()));
             } else {
                 Writer::new(self.tail(), Resp::Two).error(REPLY_TOO_LARGE);
             }
@@ -307,13 +310,13 @@ impl Pipeline {
     pub fn complete_with(
         &mut self,
         sequence: u32,
-        write: impl FnOnce(&mut Vec<u8>, Resp, Render),
+        write: impl FnOnce(&mut Vec<u8>, Resp, ReplyShape),
     ) -> Option<(&'static Command, u64)> {
         let index = sequence.wrapping_sub(self.head) as usize;
-        let started = self.started.get_mut(index)?;
-        let Pending { resp, render, command, started_us, silent, .. } = started.pending.take()?;
-        self.waiting -= 1;
-        self.started_bytes -= started.bytes;
+        let slot = self.slots.get_mut(index)?;
+        let PendingCommand { resp, render, command, started_us, silent, .. } = slot.pending.take()?;
+        self.in_flight -= 1;
+        self.slot_bytes -= slot.bytes;
         // The first reply goes straight behind those that are ready to be sent.
         let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
         let before = out.len();
@@ -324,7 +327,7 @@ impl Pipeline {
         if reply_bytes >= COUNTED_BYTES_MIN && !self.reserve(out.len()) {
             out.truncate(before);
             out.shrink_to_fit();
-            let error = if command.flags.has("readonly") { REPLY_TOO_LARGE } else { REPLY_DROPPED };
+            let error = if command.flags.contains("readonly") { REPLY_TOO_LARGE } else { REPLY_DROPPED };
             Writer::new(&mut out, resp).error(error);
         }
         if index == 0 {
@@ -332,9 +335,9 @@ impl Pipeline {
             self.pop_head();
             self.advance();
             self.count_output();
-        } else if let Some(started) = self.started.get_mut(index) {
-            self.started_bytes += out.len();
-            (started.bytes, started.reply) = (out.len(), out);
+        } else if let Some(slot) = self.slots.get_mut(index) {
+            self.slot_bytes += out.len();
+            (slot.bytes, slot.reply) = (out.len(), out);
         }
         if !render.is_short() {
             self.expected_bytes = reply_bytes.max(self.expected_bytes / 2).max(EXPECTED_BYTES_MIN);
@@ -343,32 +346,32 @@ impl Pipeline {
     }
 
     /// Appends an immediate reply behind all earlier ones.
-    pub fn immediate(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.started.is_empty() {
+    pub fn write_immediate(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.slots.is_empty() {
             write(self.tail());
             return self.count_output();
         }
         let mut reply = Vec::new();
         write(&mut reply);
         // Of these there may be any number, so they themselves count.
-        let bytes = reply.len() + size_of::<Started>();
-        self.started_bytes += bytes;
-        self.started.push_back(Started { pending: None, bytes, reply });
+        let bytes = reply.len() + size_of::<ReplySlot>();
+        self.slot_bytes += bytes;
+        self.slots.push_back(ReplySlot { pending: None, bytes, reply });
     }
 
     /// Whether the reply of command `sequence` is still to be written.
-    pub fn is_unanswered(&self, sequence: u32) -> bool {
-        (sequence.wrapping_sub(self.head) as usize) < self.started.len()
+    pub fn is_reply_pending(&self, sequence: u32) -> bool {
+        (sequence.wrapping_sub(self.head) as usize) < self.slots.len()
     }
 
     /// Writes between two replies, as early as can be.
-    pub fn interject(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn write_push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(self.tail());
         self.count_output();
     }
 
     /// Sends `message`, which is in RESP3, between two replies: as early as can be, or behind those to all commands under way.
-    pub fn post(&mut self, message: &Bytes, resp: Resp, is_behind: bool) {
+    pub fn write_message(&mut self, message: &Bytes, resp: Resp, is_after_pending: bool) {
         // The two differ in the first byte alone.
         let kind = if resp == Resp::Three { b'>' } else { b'*' };
         let rest = message.get(1..).unwrap_or_default();
@@ -376,42 +379,42 @@ impl Pipeline {
             out.push(kind);
             out.extend_from_slice(rest);
         };
-        if is_behind {
-            self.immediate(write);
+        if is_after_pending {
+            self.write_immediate(write);
         } else if rest.len() < SHARED_BYTES_MIN {
             write(self.tail());
         } else {
             self.tail().push(kind);
-            self.long.push_back((message.slice(1..), Vec::new()));
+            self.shared_chunks.push_back((message.slice(1..), Vec::new()));
         }
     }
 
     /// The command that began last is answered whatever `CLIENT REPLY` has said.
-    pub fn speak_up(&mut self) {
-        if let Some(pending) = self.started.back_mut().and_then(|started| started.pending.as_mut()) {
+    pub fn force_reply(&mut self) {
+        if let Some(pending) = self.slots.back_mut().and_then(|slots| slots.pending.as_mut()) {
             pending.silent = false;
         }
     }
 
     /// How many commands are under way.
-    pub fn waiting(&self) -> usize {
-        self.waiting
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
     fn pop_head(&mut self) {
-        self.started.pop_front();
+        self.slots.pop_front();
         self.head = self.head.wrapping_add(1);
     }
 
     /// Moves replies that were waiting for their turn.
     fn advance(&mut self) {
-        while let Some(Started { pending: None, bytes, reply }) = self.started.front_mut() {
-            self.started_bytes -= *bytes;
+        while let Some(ReplySlot { pending: None, bytes, reply }) = self.slots.front_mut() {
+            self.slot_bytes -= *bytes;
             let reply = std::mem::take(reply);
-            if reply.len() < FED_BYTES {
+            if reply.len() < FEED_CHUNK_BYTES {
                 self.tail().extend_from_slice(&reply);
             } else {
-                self.long.push_back((reply.into(), Vec::new()));
+                self.shared_chunks.push_back((reply.into(), Vec::new()));
             }
             self.pop_head();
         }

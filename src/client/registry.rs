@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::Reader;
+use gyre_cluster::tracking::TrackingClientId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -28,21 +28,21 @@ pub struct ClientEntry {
     pub commands: AtomicU64,
     /// A copy of its settings, refreshed when a command changes them.
     pub settings: Mutex<SessionSettings>,
-    /// The [number](crate::client::table::Command::number) of its last command.
+    /// The [index](crate::client::table::Command::index) of its last command.
     pub last_command: AtomicUsize,
     /// As its worker saw them last. It looks once a second, so that no command pays for this.
-    pub buffers: Mutex<Buffers>,
+    pub buffers: Mutex<BufferSizes>,
     mailbox: Mailbox,
     /// Where its worker has it.
-    reader: OnceLock<Reader>,
+    handle: OnceLock<TrackingClientId>,
     killed: AtomicBool,
     /// Ends the waiting of a command that has asked to wait.
-    unblock: Mutex<Option<oneshot::Sender<Unblocked>>>,
+    unblock: Mutex<Option<oneshot::Sender<UnblockReason>>>,
 }
 
 /// What a connection holds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Buffers {
+pub struct BufferSizes {
     /// Read and not yet taken, and the room behind that.
     pub input_bytes: usize,
     pub input_free_bytes: usize,
@@ -56,7 +56,7 @@ pub struct Buffers {
 
 /// What a client is told whose waiting another one ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unblocked {
+pub enum UnblockReason {
     /// As if its time was over.
     Timeout,
     Error,
@@ -65,8 +65,8 @@ pub enum Unblocked {
 impl ClientEntry {
     /// The entry of a connection that [`ClientRegistry::insert`] lists, or a placeholder for a command that
     /// has no connection on this node.
-    pub fn new(settings: SessionSettings, accepted: Accepted) -> ClientEntry {
-        let Accepted { address, local_address, descriptor, mailbox, now } = accepted;
+    pub fn new(settings: SessionSettings, accepted: AcceptedConnection) -> ClientEntry {
+        let AcceptedConnection { address, local_address, descriptor, mailbox, now } = accepted;
         ClientEntry {
             id: settings.id,
             address,
@@ -79,22 +79,22 @@ impl ClientEntry {
             last_command: AtomicUsize::new(0),
             buffers: Mutex::default(),
             mailbox,
-            reader: OnceLock::new(),
+            handle: OnceLock::new(),
             killed: AtomicBool::new(false),
             unblock: Mutex::new(None),
         }
     }
 
     /// Its command waits until it is told otherwise, or does not listen any more.
-    pub fn block(&self) -> oneshot::Receiver<Unblocked> {
+    pub fn block(&self) -> oneshot::Receiver<UnblockReason> {
         let (unblock, unblocked) = oneshot::channel();
         *self.unblock.lock() = Some(unblock);
         unblocked
     }
 
     /// Ends the waiting of its command. Answers whether it was waiting.
-    pub fn unblock(&self, how: Unblocked) -> bool {
-        self.unblock.lock().take().is_some_and(|unblock| unblock.send(how).is_ok())
+    pub fn unblock(&self, reason: UnblockReason) -> bool {
+        self.unblock.lock().take().is_some_and(|unblock| unblock.send(reason).is_ok())
     }
 
     /// Whether its command waits since it was asked to.
@@ -107,19 +107,19 @@ impl ClientEntry {
         MonoMicros(self.last_active_us.load(Ordering::Relaxed))
     }
 
-    pub fn note_active(&self, now: MonoMicros) {
+    pub fn mark_active(&self, now: MonoMicros) {
         self.last_active_us.store(now.0, Ordering::Relaxed);
     }
 
-    /// Its worker has it as `reader`.
-    pub fn connect(&self, reader: Reader) {
+    /// Its worker has it as `handle`.
+    pub fn set_handle(&self, handle: TrackingClientId) {
         // It is told once.
-        let _ = self.reader.set(reader);
+        let _ = self.handle.set(handle);
     }
 
     /// As what its worker has it.
-    pub fn reader(&self) -> Option<Reader> {
-        self.reader.get().copied()
+    pub fn handle(&self) -> Option<TrackingClientId> {
+        self.handle.get().copied()
     }
 
     /// Asks the connection's worker to close it.
@@ -138,13 +138,13 @@ impl ClientEntry {
     }
 
     /// Refreshes the copy of the settings that other workers see.
-    pub fn note_settings(&self, settings: &SessionSettings) {
+    pub fn publish_settings(&self, settings: &SessionSettings) {
         self.settings.lock().clone_from(settings);
     }
 }
 
 /// What is known of a connection when it is accepted.
-pub struct Accepted {
+pub struct AcceptedConnection {
     pub address: SocketAddr,
     pub local_address: SocketAddr,
     /// The file descriptor number.
@@ -164,7 +164,7 @@ pub struct ClientRegistry {
     /// Connections accepted since the node started.
     pub accepted: AtomicU64,
     /// Connections refused because of `maxclients`.
-    pub refused: AtomicU64,
+    pub rejected: AtomicU64,
     /// Connections closed since their clients had left too much unread.
     pub overflowed: AtomicU64,
 }
@@ -176,7 +176,7 @@ impl ClientRegistry {
     }
 
     /// Lists a connection until [`ClientRegistry::remove`].
-    pub fn insert(&self, settings: SessionSettings, accepted: Accepted) -> Arc<ClientEntry> {
+    pub fn insert(&self, settings: SessionSettings, accepted: AcceptedConnection) -> Arc<ClientEntry> {
         let entry = Arc::new(ClientEntry::new(settings, accepted));
         self.accepted.fetch_add(1, Ordering::Relaxed);
         self.clients.lock().insert(entry.id, Arc::clone(&entry));

@@ -3,7 +3,7 @@
 //! A [`Session`] knows no socket. It is *pumped*: it takes as many requests from its read buffer as may begin, starts
 //! each on the coordinator, and is told their outcomes later, by sequence number.
 
-mod ends;
+mod completion;
 mod input;
 
 use std::collections::VecDeque;
@@ -15,37 +15,37 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::LocalBoxFuture;
 use gyre_cluster::coordinator::Tag;
 use gyre_protocol::{
-    Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_word,
+    Args, Limits, Parsed, Parser, ProtocolError, Reply, Reservation, Resp, Writer, is_http_keyword,
 };
-use gyre_storage::{KeyRef, TOUCHED_MAX};
+use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX};
 
 use crate::client::acknowledgements::Acknowledgements;
-use crate::client::batch::Batch;
+use crate::client::batch::CommandBatch;
 use crate::client::channels;
-use crate::client::commands::{Answer, Arguments, Context, Immediate};
+use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
 use crate::client::connections::Connections;
-use crate::client::hot::Request;
-use crate::client::jobs::{self, Job, Queue};
-use crate::client::lookup::Lookup;
+use crate::client::fast_path::FastPathRequest;
+use crate::client::lookup::CollectionRead;
 use crate::client::notifications;
-use crate::client::pipeline::{Access, Pending, Pipeline};
+use crate::client::pipeline::{Access, PendingCommand, Pipeline};
 use crate::client::registry::ClientEntry;
-use crate::client::render::Render;
-use crate::client::settings::{Multi, ReplyMode, SessionSettings};
-use crate::client::table::{self, Command, Run};
+use crate::client::render::ReplyShape;
+use crate::client::settings::{MultiState, ReplyMode, SessionSettings};
+use crate::client::table::{self, Command, Handler};
 use crate::client::tracking;
+use crate::client::transaction_request::{self, MultiQueue, TransactionRequest};
+use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::clients::ClientPermit;
-use crate::worker::room::LONG_REQUEST_BYTES;
-use crate::worker::{Turn, tag_of};
+use crate::worker::{Tick, tag_of};
 
 /// What a client is told that has subscribed in RESP2, and so cannot tell replies from messages.
-const ONLY_SUBSCRIBERS: &str =
+const SUBSCRIBER_MODE_ERROR: &str =
     "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
 /// What the log says of HTTP at the client port.
-const HTTP_REMARK: &str = "it sent HTTP to the RESP port, possibly a cross-protocol attack from a web page";
+const HTTP_WARNING: &str = "it sent HTTP to the RESP port, possibly a cross-protocol attack from a web page";
 
 /// So far a session looks ahead in its buffer.
-const AHEAD_BYTES_MAX: usize = 4 << 10;
+const PREFETCH_BYTES_MAX: usize = 4 << 10;
 
 /// One client connection, without its socket.
 pub struct Session {
@@ -64,30 +64,30 @@ pub struct Session {
     /// Commands under way, replies to send.
     pub pipeline: Pipeline,
     parser: Parser,
-    wanted: usize,
+    needed_bytes: usize,
     /// The part of the node's memory budget that its buffered and queued requests hold.
     input_memory: Reservation,
     /// The request at the front of the buffer, of so many bytes, is whole and waits for commands under way.
-    parsed: Option<usize>,
+    parsed_bytes: Option<usize>,
     /// A long request that has not started yet. It is split off the read buffer, so that its arguments can be
     /// shared without a copy.
-    long: Option<Bytes>,
+    long_request: Option<Bytes>,
     /// What the next request waits for, if it does.
     stall: Option<Stall>,
     /// A command is under way that changes what it listens to. Until it is done none begins, and messages follow its reply.
     is_subscribing: bool,
     /// Commands that wait for those that follow them.
-    pub(super) batch: Option<Batch>,
+    pub(super) batch: Option<CommandBatch>,
     /// Batches of several commands under way: the number of the first, and how many.
     pub(super) batches: Vec<(u32, u16)>,
     /// Reads of collections under way, oldest first.
-    pub(super) lookups: VecDeque<Lookup>,
-    /// Of so many of the next requests the keys have been [touched](Session::look_ahead).
-    touched: usize,
+    pub(super) lookups: VecDeque<CollectionRead>,
+    /// Of so many of the next requests the keys have been [touched](Session::prefetch_keys).
+    prefetched: usize,
     /// For the next EXEC.
-    pub queue: Queue,
+    pub queue: MultiQueue,
     /// What the EXEC under way has to do, if there was a MULTI.
-    pub executing: Option<(Multi, Queue)>,
+    pub executing: Option<(MultiState, MultiQueue)>,
     /// Which replicas have its writes.
     pub acknowledgements: Acknowledgements,
     /// Shared with each command that [waits for a disconnect](super::connection::Connection::watch_for_disconnect).
@@ -99,9 +99,9 @@ pub struct Session {
 }
 
 /// What became of the request at the front of the buffer.
-pub enum Taken {
+pub enum Dispatch {
     /// It was answered or started.
-    Yes,
+    Started,
     /// It must wait for commands under way.
     Blocked,
 }
@@ -112,9 +112,9 @@ enum Stall {
     /// Commands under way whose order with it matters. They end by themselves.
     Commands,
     /// Room for replies. The client may take them only once it has sent all its requests.
-    Room,
+    ReplyCapacity,
     /// Capacity in the outgoing queues to peers (backpressure).
-    Links,
+    PeerCapacity,
 }
 
 impl Session {
@@ -139,16 +139,16 @@ impl Session {
             connections,
             buffer: BytesMut::new(),
             parser: Parser::new(),
-            wanted: 0,
-            parsed: None,
-            long: None,
+            needed_bytes: 0,
+            parsed_bytes: None,
+            long_request: None,
             stall: None,
             is_subscribing: false,
             batch: None,
             batches: Vec::new(),
             lookups: VecDeque::new(),
-            touched: 0,
-            queue: Queue::default(),
+            prefetched: 0,
+            queue: MultiQueue::default(),
             executing: None,
             acknowledgements: Acknowledgements::default(),
             disconnect_watchers: Rc::default(),
@@ -163,137 +163,140 @@ impl Session {
     }
 
     /// Whether its next request waits until the links to peers have room.
-    pub fn waits_for_links(&self) -> bool {
-        self.stall == Some(Stall::Links)
+    pub fn waits_for_peer_capacity(&self) -> bool {
+        self.stall == Some(Stall::PeerCapacity)
     }
 
     /// Whether its next request waited for room that is there now.
-    pub fn has_got_room(&self) -> bool {
-        self.stall == Some(Stall::Room) && self.pipeline.has_room()
+    pub fn has_regained_capacity(&self) -> bool {
+        self.stall == Some(Stall::ReplyCapacity) && self.pipeline.has_capacity()
     }
 
     /// Whether to read more from the client. Reading continues while replies are unread, because the client
     /// may send all its requests before it reads, but only until `buffer_bytes_max` are buffered. It also
     /// continues while a command blocks, because only a read detects a disconnect.
-    pub fn takes_input(&self, buffer_bytes_max: usize) -> bool {
-        let is_patient = |stall| {
-            stall == Stall::Room || self.entry.is_blocked() || Rc::strong_count(&self.disconnect_watchers) > 1
+    pub fn accepts_input(&self, buffer_bytes_max: usize) -> bool {
+        let keeps_reading = |stall| {
+            stall == Stall::ReplyCapacity
+                || self.entry.is_blocked()
+                || Rc::strong_count(&self.disconnect_watchers) > 1
         };
-        let has_room =
-            self.stall.is_none_or(|stall| is_patient(stall) && self.buffer.len() < buffer_bytes_max);
-        !self.ended && !self.input_ended && has_room
+        let has_capacity =
+            self.stall.is_none_or(|stall| keeps_reading(stall) && self.buffer.len() < buffer_bytes_max);
+        !self.ended && !self.input_ended && has_capacity
     }
 
     /// Whether `buffer_bytes_max` have come that cannot begin before the client takes replies.
-    pub fn is_full(&self, buffer_bytes_max: usize) -> bool {
-        self.stall == Some(Stall::Room) && self.buffer.len() >= buffer_bytes_max
+    pub fn is_input_full(&self, buffer_bytes_max: usize) -> bool {
+        self.stall == Some(Stall::ReplyCapacity) && self.buffer.len() >= buffer_bytes_max
     }
 
     /// Whether its client sends nothing more.
-    pub fn is_left(&self) -> bool {
+    pub fn has_input_ended(&self) -> bool {
         self.input_ended
     }
 
     /// Whether everything it will ever answer is answered.
     pub fn is_finished(&self) -> bool {
-        (self.ended || self.input_ended && self.stall.is_none()) && self.pipeline.waiting() == 0
+        (self.ended || self.input_ended && self.stall.is_none()) && self.pipeline.in_flight() == 0
     }
 
     /// Takes requests from the read buffer until it holds no whole one, or the next must wait.
-    pub fn pump(&mut self, turn: &mut Turn<'_>) {
-        let has_room = turn.shell.outboxes.have_room(turn.now.mono, false);
-        self.stall = (!has_room).then_some(Stall::Links);
-        self.wanted = 0;
+    pub fn pump(&mut self, tick: &mut Tick<'_>) {
+        let has_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
+        self.stall = (!has_capacity).then_some(Stall::PeerCapacity);
+        self.needed_bytes = 0;
         let mut parser = std::mem::take(&mut self.parser);
         let mut buffer = std::mem::take(&mut self.buffer);
         while !self.ended && self.stall.is_none() {
-            if !self.pipeline.has_room() {
-                self.stall = Some(Stall::Room);
+            if !self.pipeline.has_capacity() {
+                self.stall = Some(Stall::ReplyCapacity);
                 break;
             }
-            if let Some(request) = self.long.take() {
-                self.take_long(request, &parser, turn);
+            if let Some(request) = self.long_request.take() {
+                self.dispatch_long(request, &parser, tick);
                 continue;
             }
-            let parsed = match self.parsed.take() {
+            let parsed = match self.parsed_bytes.take() {
                 Some(consumed) => Ok(Parsed::Request { consumed }),
-                None => parser.parse(&buffer, &self.limits(turn.config)),
+                None => parser.parse(&buffer, &self.limits(tick.config)),
             };
             match parsed {
-                Ok(Parsed::Request { consumed }) if consumed >= LONG_REQUEST_BYTES => {
-                    self.long = Some(buffer.split_to(consumed).freeze());
+                Ok(Parsed::Request { consumed }) if consumed >= LARGE_REQUEST_BYTES => {
+                    self.long_request = Some(buffer.split_to(consumed).freeze());
                     if buffer.len() <= consumed {
                         // Else what is left would hold on to the memory of the request.
                         buffer = BytesMut::from(&buffer[..]);
                     }
                 }
-                Ok(Parsed::Request { consumed }) => match self.take_seen(parser.args(&buffer), turn) {
-                    Taken::Yes => {
+                Ok(Parsed::Request { consumed }) => match self.dispatch_monitored(parser.args(&buffer), tick)
+                {
+                    Dispatch::Started => {
                         buffer.advance(consumed);
-                        self.look_ahead(&buffer, turn);
+                        self.prefetch_keys(&buffer, tick);
                     }
-                    Taken::Blocked => {
-                        self.parsed = Some(consumed);
+                    Dispatch::Blocked => {
+                        self.parsed_bytes = Some(consumed);
                         self.stall = Some(Stall::Commands);
                     }
                 },
                 Ok(Parsed::Empty { consumed }) => buffer.advance(consumed),
-                Ok(Parsed::Incomplete { wanted }) => {
-                    self.wanted = wanted;
+                Ok(Parsed::Incomplete { missing_bytes: needed_bytes }) => {
+                    self.needed_bytes = needed_bytes;
                     break;
                 }
-                Err(error) => self.end_with(&error),
+                Err(error) => self.end_with_error(&error),
             }
         }
         self.parser = parser;
         self.buffer = buffer;
-        self.release_input(turn.now.mono);
-        self.send_batch(turn);
+        self.release_input(tick.now.mono);
+        self.send_batch(tick);
     }
 
     /// A request was taken, and `rest` follows it. If it was a read the next ones mostly are, too: their keys are touched, so that they wait
     /// for memory together. What is no key, or is in another database by then, is touched for nothing.
-    fn look_ahead(&mut self, rest: &[u8], turn: &Turn<'_>) {
-        self.touched = self.touched.saturating_sub(1);
-        if self.touched > 0 || rest.is_empty() || !self.pipeline.is_reading() {
+    fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
+        self.prefetched = self.prefetched.saturating_sub(1);
+        if self.prefetched > 0 || rest.is_empty() || !self.pipeline.is_reading() {
             return;
         }
-        let (mut parser, mut rest) = (Parser::new(), rest.get(..AHEAD_BYTES_MAX).unwrap_or(rest));
-        let mut hashes = [0; TOUCHED_MAX];
+        let (mut parser, mut rest) = (Parser::new(), rest.get(..PREFETCH_BYTES_MAX).unwrap_or(rest));
+        let mut hashes = [0; PREFETCH_KEYS_MAX];
         for hash in &mut hashes {
             let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) else { break };
             *hash = KeyRef::new(self.settings.db, parser.args(rest).arg(1)).hash64();
             rest = rest.get(consumed..).unwrap_or_default();
-            self.touched += 1;
+            self.prefetched += 1;
         }
-        turn.node.store.touch(hashes.into_iter().take(self.touched));
+        tick.node.store.prefetch(hashes.into_iter().take(self.prefetched));
     }
 
     /// Takes `request`, which `parser` has just found, if the links to peers have room for what it may send.
-    fn take_long(&mut self, request: Bytes, parser: &Parser, turn: &mut Turn<'_>) {
-        if !turn.shell.outboxes.have_room(turn.now.mono, true) {
-            self.stall = Some(Stall::Links);
+    fn dispatch_long(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
+        if !tick.shell.outboxes.have_capacity(tick.now.mono, true) {
+            self.stall = Some(Stall::PeerCapacity);
         } else {
-            turn.shell.outboxes.operands.lend(request.clone());
-            if let Taken::Blocked = self.take_seen(parser.args(&request), turn) {
+            tick.shell.outboxes.shared_buffers.register(request.clone());
+            if let Dispatch::Blocked = self.dispatch_monitored(parser.args(&request), tick) {
                 self.stall = Some(Stall::Commands);
             }
-            turn.shell.outboxes.operands.lend(Bytes::new());
+            tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
-        self.long = self.stall.map(|_| request);
+        self.long_request = self.stall.map(|_| request);
     }
 
     /// Sends the client what no command has asked for. RESP2 has no way to.
-    pub fn interject(&mut self, push: &Reply) {
+    pub fn send_push(&mut self, push: &Reply) {
         let resp = self.settings.resp;
         if resp == Resp::Three {
-            self.pipeline.interject(|out| push.write(&mut Writer::new(out, resp)));
+            self.pipeline.write_push(|out| push.write(&mut Writer::new(out, resp)));
         }
     }
 
     /// Sends the client a message in RESP3 that it has subscribed to.
-    pub fn post(&mut self, message: &Bytes) {
-        self.pipeline.post(message, self.settings.resp, self.is_subscribing);
+    pub fn deliver_message(&mut self, message: &Bytes) {
+        self.pipeline.write_message(message, self.settings.resp, self.is_subscribing);
     }
 
     /// Takes no further request; commands under way may end.
@@ -306,113 +309,121 @@ impl Session {
         self.input_ended = true;
     }
 
-    fn end_with(&mut self, error: &ProtocolError) {
+    fn end_with_error(&mut self, error: &ProtocolError) {
         self.ended = true;
         if *error == ProtocolError::Http {
-            if self.connections.http_lines.borrow_mut().may_pass() {
-                tracing::warn!(client = %self.entry.address, "closing a client: {HTTP_REMARK}");
+            if self.connections.http_warning_limiter.borrow_mut().allow() {
+                tracing::warn!(client = %self.entry.address, "closing a client: {HTTP_WARNING}");
             }
             return;
         }
         let resp = self.settings.resp;
-        self.pipeline.immediate(|out| Writer::new(out, resp).error(&error.to_string()));
+        self.pipeline.write_immediate(|out| Writer::new(out, resp).error(&error.to_string()));
     }
 
     /// Answers or starts one request, unless it must wait.
-    pub(super) fn take(&mut self, args: Args<'_>, turn: &mut Turn<'_>) -> Taken {
+    pub(super) fn dispatch(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let command = match table::resolve(args) {
             Ok(command) => command,
-            Err(_) if is_http_word(args.arg(0)) => {
-                self.end_with(&ProtocolError::Http);
-                return Taken::Yes;
+            Err(_) if is_http_keyword(args.arg(0)) => {
+                self.end_with_error(&ProtocolError::Http);
+                return Dispatch::Started;
             }
-            Err(refusal) => return self.refuse(&refusal),
+            Err(error) => return self.reject_request(&error),
         };
-        if let Some(refusal) = self.refusal(command, args, turn) {
-            return self.reject(command, &refusal);
+        if let Some(error) = self.admission_error(command, args, tick) {
+            return self.reject_command(command, &error);
         }
         if self.is_subscribing {
-            return Taken::Blocked;
+            return Dispatch::Blocked;
         }
-        if self.settings.resp == Resp::Two && self.settings.is_subscriber() && !command.is_for_subscribers() {
-            let text = format!("ERR Can't execute '{}': {ONLY_SUBSCRIBERS}", command.name);
-            return self.reject(command, &Reply::error(text));
-        }
-        if !turn.core.has_ring() && matches!(command.run, Run::Task(_)) && !command.flags.has("loading") {
-            let text =
-                format!("UNAVAILABLE the cluster has not formed yet: {}", turn.node.control.load().awaited);
-            return self.reject(command, &Reply::error(text));
-        }
-        if self.settings.multi.is_some() && !command.is_run_in_multi() {
-            return self.queue(command, args, turn);
-        }
-        if !self.is_observed(command, turn)
-            && let Some(begin) = command.hot
-            && let Some(taken) = begin(Request { session: self, command, args, turn })
+        if self.settings.resp == Resp::Two
+            && self.settings.is_subscriber()
+            && !command.is_allowed_while_subscribed()
         {
-            return taken;
+            let text = format!("ERR Can't execute '{}': {SUBSCRIBER_MODE_ERROR}", command.name);
+            return self.reject_command(command, &Reply::error(text));
         }
-        match command.run {
-            Run::AtOnce(_) if !self.may_answer_at_once(command) => Taken::Blocked,
-            Run::AtOnce(run) => self.answer_at_once(command, run, args, turn),
-            Run::Task(run) => self.start_task(command, run, args, turn),
-            Run::Subcommands => self.refuse(&table::wrong_arity(command)),
+        if !tick.core.has_ring()
+            && matches!(command.handler, Handler::Task(_))
+            && !command.flags.contains("loading")
+        {
+            let text = format!(
+                "UNAVAILABLE the cluster has not formed yet: {}",
+                tick.node.control.load().bootstrap_wait_reason
+            );
+            return self.reject_command(command, &Reply::error(text));
+        }
+        if self.settings.multi.is_some() && !command.bypasses_multi_queue() {
+            return self.queue(command, args, tick);
+        }
+        if !self.is_observed(command, tick)
+            && let Some(begin) = command.fast_path
+            && let Some(dispatch) = begin(FastPathRequest { session: self, command, args, tick })
+        {
+            return dispatch;
+        }
+        match command.handler {
+            Handler::Immediate(_) if !self.may_run_immediately(command) => Dispatch::Blocked,
+            Handler::Immediate(run) => self.run_immediately(command, run, args, tick),
+            Handler::Task(run) => self.start_task(command, run, args, tick),
+            Handler::Subcommands => self.reject_request(&table::wrong_arity(command)),
         }
     }
 
     /// Earlier commands go by the settings of their time, and are seen in the slow log. Those on one key have taken along what they need of the
     /// connection; a transaction looks at it while it runs, and may change it.
-    fn may_answer_at_once(&self, command: &Command) -> bool {
-        self.pipeline.may_begin(0, if command.is_of_connection() { Access::Read } else { Access::Barrier })
+    fn may_run_immediately(&self, command: &Command) -> bool {
+        self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
     }
 
     /// Whether it matters to others what `command` does: copies that clients keep are entered, changes told.
-    fn is_observed(&self, command: &Command, turn: &Turn<'_>) -> bool {
-        let (is_tracked, is_told) =
-            (turn.node.are_keys_tracked(), turn.config.notify_keyspace_events.are_any());
+    fn is_observed(&self, command: &Command, tick: &Tick<'_>) -> bool {
+        let (is_tracked, is_notified) =
+            (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
         is_tracked && self.settings.tracking.is_some()
-            || (is_tracked || is_told) && command.flags.has("write")
+            || (is_tracked || is_notified) && command.flags.contains("write")
     }
 
     /// Refuses a command that there is, but not now or not for this client.
-    fn reject(&mut self, command: &Command, refusal: &Reply) -> Taken {
+    fn reject_command(&mut self, command: &Command, error: &Reply) -> Dispatch {
         self.connections.metrics.count_rejected(command);
-        self.refuse(refusal)
+        self.reject_request(error)
     }
 
     /// Keeps a command for EXEC.
-    fn queue(&mut self, command: &'static Command, args: Args<'_>, turn: &Turn<'_>) -> Taken {
-        let Some(multi) = &mut self.settings.multi else { return Taken::Yes };
-        if let Err(text) = multi.add(command, args, turn.config.client_query_buffer_limit) {
-            return self.reject(command, &Reply::error(text));
+    fn queue(&mut self, command: &'static Command, args: Args<'_>, tick: &Tick<'_>) -> Dispatch {
+        let Some(multi) = &mut self.settings.multi else { return Dispatch::Started };
+        if let Err(text) = multi.add(command, args, tick.config.client_query_buffer_limit) {
+            return self.reject_command(command, &Reply::error(text));
         }
         self.queue.commands.push(args.to_owned());
         let resp = self.settings.resp;
-        if !self.settings.take_silence() {
-            self.pipeline.immediate(|out| Writer::new(out, resp).simple("QUEUED"));
+        if !self.settings.take_reply_suppression() {
+            self.pipeline.write_immediate(|out| Writer::new(out, resp).simple("QUEUED"));
         }
-        Taken::Yes
+        Dispatch::Started
     }
 
-    fn refuse(&mut self, refusal: &Reply) -> Taken {
-        if let Reply::Error(text) = refusal {
+    fn reject_request(&mut self, error: &Reply) -> Dispatch {
+        if let Reply::Error(text) = error {
             self.settings.abort(text);
             self.connections.shared.metrics.count_error(text);
         }
         let resp = self.settings.resp;
-        if !self.settings.take_silence() {
-            self.pipeline.immediate(|out| refusal.write(&mut Writer::new(out, resp)));
+        if !self.settings.take_reply_suppression() {
+            self.pipeline.write_immediate(|out| error.write(&mut Writer::new(out, resp)));
         }
-        Taken::Yes
+        Dispatch::Started
     }
 
-    fn answer_at_once(
+    fn run_immediately(
         &mut self,
         command: &'static Command,
-        run: fn(&mut Immediate<'_>, Args<'_>) -> Answer,
+        run: fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult,
         args: Args<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Taken {
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
         if self.settings.reply_mode == ReplyMode::SkipNext {
             self.settings.reply_mode = ReplyMode::Skip;
         }
@@ -423,26 +434,26 @@ impl Session {
             tracking.caching = None;
         }
         let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
-        let mut cx = Immediate {
+        let mut cx = ImmediateContext {
             settings: &mut self.settings,
-            node: turn.node,
+            node: tick.node,
             shared: &self.connections.shared,
             client: &self.entry,
-            now: turn.now,
+            now: tick.now,
         };
         let reply = run(&mut cx, args).unwrap_or_else(Reply::from);
         if was_subscriber && !self.settings.is_subscriber() {
             // It was RESET.
-            let reader = tracking::reader_of(turn.worker.index, self.index, self.settings.id);
-            channels::leave(turn, &self.connections.shared, reader);
+            let handle = tracking::client_handle(tick.worker.index, self.index, self.settings.id);
+            channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }
         if self.settings.multi.is_none_or(|multi| multi.count == 0) {
             self.queue.commands.clear();
         }
         self.queue.watched.truncate(self.settings.watched);
-        self.entry.note_settings(&self.settings);
-        self.note_command(command, turn);
-        self.record(command, turn.now.mono.0, turn);
+        self.entry.publish_settings(&self.settings);
+        self.mark_command_started(command, tick);
+        self.record(command, tick.now.mono.0, tick);
         if let Reply::Error(text) = &reply {
             self.count_failure(command, text);
         }
@@ -450,61 +461,66 @@ impl Session {
         match self.settings.reply_mode {
             ReplyMode::On => {
                 let resp = self.settings.resp;
-                self.pipeline.immediate(|out| reply.write(&mut Writer::new(out, resp)));
+                self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
             }
             ReplyMode::Skip => self.settings.reply_mode = ReplyMode::On,
             ReplyMode::Off | ReplyMode::SkipNext => {}
         }
         self.ended |= self.settings.close_after_reply
             || self.settings.user.id != earlier_user && !self.may_keep_subscriptions();
-        Taken::Yes
+        Dispatch::Started
     }
 
     /// Replies to a command that has completed without waiting.
-    pub(super) fn answer_now(&mut self, command: &'static Command, reply: &Reply, turn: &Turn<'_>) -> Taken {
-        self.note_command(command, turn);
-        self.record(command, turn.now.mono.0, turn);
+    pub(super) fn reply_now(
+        &mut self,
+        command: &'static Command,
+        reply: &Reply,
+        tick: &Tick<'_>,
+    ) -> Dispatch {
+        self.mark_command_started(command, tick);
+        self.record(command, tick.now.mono.0, tick);
         let resp = self.settings.resp;
-        if !self.settings.take_silence() {
-            self.pipeline.immediate(|out| reply.write(&mut Writer::new(out, resp)));
+        if !self.settings.take_reply_suppression() {
+            self.pipeline.write_immediate(|out| reply.write(&mut Writer::new(out, resp)));
         }
-        Taken::Yes
+        Dispatch::Started
     }
 
     fn start_task(
         &mut self,
         command: &'static Command,
-        run: for<'a> fn(&'a Context, &'a Arguments) -> LocalBoxFuture<'a, Answer>,
+        run: for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>,
         args: Args<'_>,
-        turn: &mut Turn<'_>,
-    ) -> Taken {
+        tick: &mut Tick<'_>,
+    ) -> Dispatch {
         let (key_hash, access) = Access::of(command, args, self.settings.db);
-        if !self.pipeline.may_begin(key_hash, access) {
-            return Taken::Blocked;
+        if !self.pipeline.may_start(key_hash, access) {
+            return Dispatch::Blocked;
         }
-        let sequence = self.begin(command, key_hash, access, Render::Custom, turn);
+        let sequence = self.begin(command, key_hash, access, ReplyShape::Custom, tick);
         self.is_subscribing = command.changes_subscriptions() || command.name == "client|tracking";
         if command.changes_subscriptions() {
-            self.pipeline.speak_up();
+            self.pipeline.force_reply();
         }
         if command.name == "exec" {
             self.executing = self.settings.multi.take().map(|multi| (multi, std::mem::take(&mut self.queue)));
         }
         let (arguments, resp) = (args.to_owned(), self.settings.resp);
-        let is_one_of_many = jobs::is_one_of_many(command, args);
-        let is_told = turn.config.notify_keyspace_events.are_any() && command.flags.has("write");
-        let written = is_told.then(|| notifications::written(command, args, self.settings.db));
-        let is_kept =
-            self.settings.tracking.as_mut().is_some_and(|tracking| tracking.keeps(command, sequence));
-        let (worker, connections) = (Rc::clone(turn.worker), Rc::clone(&self.connections));
-        let cx = Context::new(worker, connections, self.index, &self.settings, is_kept);
+        let is_multi_key_write = transaction_request::is_multi_key_write(command, args);
+        let is_notified = tick.config.notify_keyspace_events.is_enabled() && command.flags.contains("write");
+        let written = is_notified.then(|| notifications::written(command, args, self.settings.db));
+        let is_cached =
+            self.settings.tracking.as_mut().is_some_and(|tracking| tracking.caches_reply(command, sequence));
+        let (worker, connections) = (Rc::clone(tick.worker), Rc::clone(&self.connections));
+        let cx = CommandContext::new(worker, connections, self.index, &self.settings, is_cached);
         let permit = Rc::clone(&self.permit);
         tokio::task::spawn_local(async move {
             let _permit = permit;
-            if is_one_of_many {
-                let job = Rc::new(Job::of(&cx, resp, arguments));
-                let reply = Box::pin(job.submit(&cx)).await;
-                return cx.complete(sequence, &reply, job.commands.first().unwrap_or(&Arguments::default()));
+            if is_multi_key_write {
+                let txn = Rc::new(TransactionRequest::of(&cx, resp, arguments));
+                let reply = Box::pin(txn.submit(&cx)).await;
+                return cx.complete(sequence, &reply, txn.commands.first().unwrap_or(&Arguments::default()));
             }
             let running = async { run(&cx, &arguments).await.unwrap_or_else(Reply::from) };
             let reply = match written {
@@ -513,7 +529,7 @@ impl Session {
             };
             cx.complete(sequence, &reply, &arguments);
         });
-        Taken::Yes
+        Dispatch::Started
     }
 
     /// Takes a command into the pipeline and into the statistics.
@@ -522,25 +538,25 @@ impl Session {
         command: &'static Command,
         key_hash: u64,
         access: Access,
-        render: Render,
-        turn: &mut Turn<'_>,
+        render: ReplyShape,
+        tick: &mut Tick<'_>,
     ) -> u32 {
-        self.note_command(command, turn);
-        let silent = self.settings.take_silence();
-        self.pipeline.begin(Pending {
+        self.mark_command_started(command, tick);
+        let silent = self.settings.take_reply_suppression();
+        self.pipeline.begin(PendingCommand {
             key_hash,
             access,
             resp: self.settings.resp,
             render,
             command,
-            started_us: turn.now.mono.0,
+            started_us: tick.now.mono.0,
             silent,
         })
     }
 
-    fn note_command(&self, command: &'static Command, turn: &Turn<'_>) {
-        self.entry.note_active(turn.now.mono);
-        self.entry.last_command.store(command.number(), Ordering::Relaxed);
+    fn mark_command_started(&self, command: &'static Command, tick: &Tick<'_>) {
+        self.entry.mark_active(tick.now.mono);
+        self.entry.last_command.store(command.index(), Ordering::Relaxed);
         // Only this worker writes it.
         let commands = self.entry.commands.load(Ordering::Relaxed);
         self.entry.commands.store(commands + 1, Ordering::Relaxed);

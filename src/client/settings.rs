@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use gyre_cluster::channels::ByKind;
 pub use gyre_cluster::message::Levels;
+use gyre_cluster::pubsub::ByKind;
 use gyre_protocol::{Args, Resp};
 
-use crate::client::access::Standing;
+use crate::client::access::AuthState;
 use crate::client::acl::{User, UserId};
 use crate::client::commands::Arguments;
-use crate::client::table::{Command, EXEC_REFUSED};
-use crate::client::tracking::Tracking;
+use crate::client::table::{Command, EXEC_ABORT_PREFIX};
+use crate::client::tracking::ClientTracking;
 use crate::config::Config;
 
 /// Whether replies are sent (`CLIENT REPLY`).
@@ -29,18 +29,18 @@ pub enum ReplyMode {
 
 /// Commands that are queued for EXEC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Multi {
+pub struct MultiState {
     pub count: usize,
     pub bytes: usize,
     /// One was refused: EXEC does nothing.
     pub is_aborted: bool,
 }
 
-impl Multi {
+impl MultiState {
     /// Takes one more command, unless that makes more than `bytes_max` (`client-query-buffer-limit`). The error is what to answer.
     pub fn add(&mut self, command: &Command, args: Args<'_>, bytes_max: usize) -> Result<(), &'static str> {
         self.bytes += args.bytes() + size_of::<Arguments>();
-        if command.flags.has("no_multi") {
+        if command.flags.contains("no_multi") {
             return Err("ERR Command not allowed inside a transaction");
         }
         if self.bytes > bytes_max {
@@ -62,7 +62,7 @@ pub struct SessionSettings {
     /// RESP2 until `HELLO 3`.
     pub resp: Resp,
     /// Whether it has to be looked at what the connection sends.
-    pub standing: Standing,
+    pub auth_state: AuthState,
     /// The authenticated user, or `default` before authentication.
     pub user: Arc<User>,
     /// `CLIENT SETNAME`; empty when unset.
@@ -82,13 +82,13 @@ pub struct SessionSettings {
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
     /// `CLIENT TRACKING`: it keeps copies of what it reads.
-    pub tracking: Option<Tracking>,
+    pub tracking: Option<ClientTracking>,
     /// To how many names of each kind it listens.
     pub subscriptions: ByKind<usize>,
     /// `MONITOR`: the name under which nodes know it.
     pub monitor: Option<u64>,
     /// What is queued since MULTI.
-    pub multi: Option<Multi>,
+    pub multi: Option<MultiState>,
     /// How many keys it watches.
     pub watched: usize,
     /// The connection is to be closed once the reply at hand is out (QUIT, a protocol error).
@@ -103,7 +103,7 @@ impl SessionSettings {
             db: 0,
             selected_by: None,
             resp: Resp::Two,
-            standing: Standing::LoggedOut,
+            auth_state: AuthState::Unauthenticated,
             user: User::default_user(),
             name: Vec::new(),
             library_name: Vec::new(),
@@ -123,7 +123,7 @@ impl SessionSettings {
     }
 
     /// Whether the command at hand is not to be answered; uses `CLIENT REPLY SKIP` up.
-    pub fn take_silence(&mut self) -> bool {
+    pub fn take_reply_suppression(&mut self) -> bool {
         match self.reply_mode {
             ReplyMode::On => false,
             ReplyMode::Off => true,
@@ -136,7 +136,7 @@ impl SessionSettings {
 
     /// A command is refused with the error `text`: EXEC will do nothing.
     pub fn abort(&mut self, text: &str) {
-        if text.starts_with(EXEC_REFUSED) {
+        if text.starts_with(EXEC_ABORT_PREFIX) {
             (self.multi, self.watched) = (None, 0);
         } else if let Some(multi) = &mut self.multi {
             multi.is_aborted = true;
@@ -144,7 +144,7 @@ impl SessionSettings {
     }
 
     /// Whether it is sent things without asking again: a subscriber or a monitor.
-    pub fn is_listener(&self) -> bool {
+    pub fn is_subscriber_or_monitor(&self) -> bool {
         self.is_subscriber() || self.monitor.is_some()
     }
 

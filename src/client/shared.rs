@@ -3,27 +3,27 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use gyre_cluster::channels::Channels;
-use gyre_cluster::tracking::Copies;
+use gyre_cluster::pubsub::PubSubRouter;
+use gyre_cluster::tracking::TrackingTable;
 use gyre_protocol::MemoryBudget;
 use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use crate::client::acl::Users;
-use crate::client::channels::Passing;
-use crate::client::commands::ahead::Ahead;
+use crate::client::channels::DeliveryQueues;
+use crate::client::commands::read_ahead::ReadAheadCache;
 use crate::client::metrics::Metrics;
+use crate::client::monitoring::monitor::Monitors;
+use crate::client::monitoring::report::RateMeter;
 use crate::client::registry::ClientRegistry;
 use crate::client::scripts::Scripts;
-use crate::client::seeing::monitor::Monitors;
-use crate::client::seeing::report::Meter;
 use crate::client::slowlog::SlowLog;
-use crate::client::tracking::Told;
+use crate::client::tracking::InvalidationBarrier;
 use crate::client::transaction::GroupKey;
 use crate::worker::clients::ClientPermits;
 
 /// See the module's documentation.
-pub struct Shared {
+pub struct SharedState {
     pub clients: ClientRegistry,
     pub users: Users,
     /// How many of them wait because they asked to.
@@ -34,36 +34,36 @@ pub struct Shared {
     pub request_memory: Arc<MemoryBudget>,
     pub metrics: Metrics,
     pub slowlog: SlowLog,
-    pub meter: Meter,
+    pub meter: RateMeter,
     pub monitors: Monitors,
     /// What SCAN has read ahead.
-    pub scans: Ahead,
+    pub scan_read_ahead: ReadAheadCache,
     /// What clients keep of what they have read.
-    pub copies: Mutex<Copies>,
+    pub tracking_table: Mutex<TrackingTable>,
     /// The last time that clients were told of old copies.
-    pub told: Mutex<Told>,
+    pub last_invalidation: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
-    pub channels: Mutex<Channels>,
+    pub channels: Mutex<PubSubRouter>,
     /// Messages on their way from one worker to the clients of another.
-    pub passing: Passing,
+    pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
     /// On which worker jobs of a group run.
     pub groups: Mutex<HashMap<GroupKey, usize>>,
 }
 
 /// One client that waits because it asked to. Dropped when it is answered or gone.
-pub struct Blocked<'a>(&'a AtomicUsize);
+pub struct BlockedClientGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Blocked<'_> {
+impl Drop for BlockedClientGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Shared {
+impl SharedState {
     /// For a node with `workers` workers, whose requests in progress may hold `request_bytes_max` together.
-    pub fn new(workers: usize, request_bytes_max: usize) -> Shared {
-        Shared {
+    pub fn new(workers: usize, request_bytes_max: usize) -> SharedState {
+        SharedState {
             clients: ClientRegistry::default(),
             users: Users::default(),
             http: ClientPermits::default(),
@@ -71,21 +71,21 @@ impl Shared {
             request_memory: MemoryBudget::new(request_bytes_max),
             metrics: Metrics::new(workers),
             slowlog: SlowLog::default(),
-            meter: Meter::default(),
+            meter: RateMeter::default(),
             monitors: Monitors::default(),
-            scans: Ahead::default(),
-            copies: Mutex::default(),
-            told: Mutex::default(),
+            scan_read_ahead: ReadAheadCache::default(),
+            tracking_table: Mutex::default(),
+            last_invalidation: Mutex::default(),
             channels: Mutex::default(),
-            passing: Passing::new(workers),
+            delivery_queues: DeliveryQueues::new(workers),
             scripts: Scripts::default(),
             groups: Mutex::default(),
         }
     }
 
     /// Counts one more blocked client.
-    pub fn block(&self) -> Blocked<'_> {
+    pub fn block(&self) -> BlockedClientGuard<'_> {
         self.blocked.fetch_add(1, Ordering::Relaxed);
-        Blocked(&self.blocked)
+        BlockedClientGuard(&self.blocked)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::client::commands::words::is;
+use crate::client::commands::args::is;
 use crate::config::Config;
 
 /// How many arguments an entry keeps, as in Redis.
@@ -14,7 +14,7 @@ const ARGUMENTS_MAX: usize = 32;
 /// How many bytes of an argument an entry keeps, as in Redis.
 const ARGUMENT_BYTES_MAX: usize = 128;
 /// What stands for the arguments of a hot command (GET, SET, INCR, DECR, INCRBY, DECRBY, DEL of one key).
-pub const NOT_KEPT: &[u8] = b"(arguments not kept)";
+pub const ARGUMENTS_OMITTED: &[u8] = b"(arguments not kept)";
 /// What stands for a password.
 const REDACTED: &[u8] = b"(redacted)";
 
@@ -84,21 +84,21 @@ impl SlowLog {
 /// The arguments as Redis logs them: `... (3 more arguments)`, `... (7 more bytes)`, and no passwords.
 pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Vec<u8>> {
     let count = arguments.len();
-    let kept: Vec<&[u8]> =
+    let retained: Vec<&[u8]> =
         arguments.take(if count > ARGUMENTS_MAX { ARGUMENTS_MAX - 1 } else { count }).collect();
-    let shown = kept.iter().enumerate().map(|(at, argument)| match is_password(&kept, at) {
+    let logged = retained.iter().enumerate().map(|(at, argument)| match is_password(&retained, at) {
         true => REDACTED.to_vec(),
-        false => cut(argument),
+        false => truncate(argument),
     });
-    let rest =
-        (count > kept.len()).then(|| format!("... ({} more arguments)", count - kept.len()).into_bytes());
-    shown.chain(rest).collect()
+    let rest = (count > retained.len())
+        .then(|| format!("... ({} more arguments)", count - retained.len()).into_bytes());
+    logged.chain(rest).collect()
 }
 
 /// Whether argument `at` is a password or its user, of AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
 fn is_password(arguments: &[&[u8]], at: usize) -> bool {
-    let is = |at: usize, word: &str| arguments.get(at).is_some_and(|argument| is(argument, word));
-    let follows = |words: &[&str]| at > 0 && words.iter().any(|word| is(at - 1, word));
+    let is = |at: usize, name: &str| arguments.get(at).is_some_and(|argument| is(argument, name));
+    let follows = |names: &[&str]| at > 0 && names.iter().any(|name| is(at - 1, name));
     if is(0, "hello") {
         return follows(&["auth"]) || at > 1 && is(at - 2, "auth");
     }
@@ -111,7 +111,7 @@ fn is_password(arguments: &[&[u8]], at: usize) -> bool {
 }
 
 /// An argument as Redis logs it.
-pub fn cut(argument: &[u8]) -> Vec<u8> {
+pub fn truncate(argument: &[u8]) -> Vec<u8> {
     match argument.split_at_checked(ARGUMENT_BYTES_MAX) {
         Some((start, rest)) if !rest.is_empty() => {
             let mut short = start.to_vec();
@@ -132,13 +132,13 @@ mod tests {
         log.record(3, 10, 1_700_000_000, arguments.iter().copied(), CLIENT.parse().unwrap(), b"app");
     }
 
-    fn shown(arguments: &[&str]) -> String {
-        let words = shorten(arguments.iter().map(|word| word.as_bytes()));
-        words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>().join(" ")
+    fn logged(arguments: &[&str]) -> String {
+        let args = shorten(arguments.iter().map(|arg| arg.as_bytes()));
+        args.iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn the_newest_entries_stay_and_ids_go_on_after_a_reset() {
+    fn the_newest_entries_are_retained_and_ids_continue_after_a_reset() {
         let log = SlowLog::default();
         for key in [b"a", b"b", b"c", b"d"] {
             record(&log, &[b"get", key]);
@@ -160,37 +160,37 @@ mod tests {
     }
 
     #[test]
-    fn long_arguments_and_long_lists_are_cut_as_in_redis() {
+    fn long_arguments_and_long_lists_are_truncated_as_in_redis() {
         let long = vec![b'x'; 130];
-        let words = shorten([&b"set"[..], b"k", &long].into_iter());
-        assert_eq!(words[2], [&[b'x'; 128][..], b"... (2 more bytes)"].concat());
+        let args = shorten([&b"set"[..], b"k", &long].into_iter());
+        assert_eq!(args[2], [&[b'x'; 128][..], b"... (2 more bytes)"].concat());
         let exact = vec![b'x'; 128];
         assert_eq!(shorten([&exact[..]].into_iter())[0], exact);
 
         let many = vec![&b"k"[..]; 33];
-        let words = shorten(many.iter().copied());
-        assert_eq!(words.len(), 32);
-        assert_eq!(words[31], b"... (2 more arguments)");
+        let args = shorten(many.iter().copied());
+        assert_eq!(args.len(), 32);
+        assert_eq!(args[31], b"... (2 more arguments)");
         assert_eq!(shorten(many.iter().take(32).copied()).len(), 32);
     }
 
     #[test]
     fn passwords_never_enter_the_log() {
-        assert_eq!(shown(&["AUTH", "user", "pass"]), "AUTH (redacted) (redacted)");
+        assert_eq!(logged(&["AUTH", "user", "pass"]), "AUTH (redacted) (redacted)");
         assert_eq!(
-            shown(&["hello", "3", "AUTH", "user", "pass", "SETNAME", "me"]),
+            logged(&["hello", "3", "AUTH", "user", "pass", "SETNAME", "me"]),
             "hello 3 AUTH (redacted) (redacted) SETNAME me"
         );
         assert_eq!(
-            shown(&["config", "set", "maxclients", "5", "requirepass", "pass"]),
+            logged(&["config", "set", "maxclients", "5", "requirepass", "pass"]),
             "config set maxclients 5 requirepass (redacted)"
         );
-        assert_eq!(shown(&["acl", "setuser", "me", ">pass"]), "acl setuser (redacted) (redacted)");
-        assert_eq!(shown(&["set", "auth", "requirepass"]), "set auth requirepass");
+        assert_eq!(logged(&["acl", "setuser", "me", ">pass"]), "acl setuser (redacted) (redacted)");
+        assert_eq!(logged(&["set", "auth", "requirepass"]), "set auth requirepass");
     }
 
     #[test]
-    fn the_threshold_may_be_all_or_none() {
+    fn the_threshold_can_select_all_commands_or_none() {
         let with = |threshold| Config { slowlog_log_slower_than_micros: threshold, ..Config::default() };
         assert!(is_slow(&with(0), 0));
         assert!(!is_slow(&with(-1), u64::MAX));

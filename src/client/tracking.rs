@@ -1,16 +1,16 @@
 //! `CLIENT TRACKING`: clients keep copies of what they read, and are told when these are old. Which copies there are
-//! [`Copies`] knows, for all workers; here is how changes reach it and how clients are told.
+//! [`TrackingTable`] knows, for all workers; here is how changes reach it and how clients are told.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gyre_cluster::tracking::{Copies, Outdated, Reader};
+use gyre_cluster::tracking::{Invalidation, TrackingClientId, TrackingTable};
 use gyre_protocol::{Reply, Resp, Writer};
 use tokio::sync::{mpsc, watch};
 
-use crate::client::commands::words::number;
+use crate::client::commands::args::number;
 use crate::client::session::Session;
-use crate::client::shared::Shared;
+use crate::client::shared::SharedState;
 use crate::client::table::Command;
 use crate::worker::Worker;
 
@@ -19,7 +19,7 @@ const CHANNEL: &str = "__redis__:invalidate";
 
 /// What a client wants to be told of.
 #[derive(Clone, Debug)]
-pub struct Tracking {
+pub struct ClientTracking {
     pub mode: TrackingMode,
     /// `BCAST`: it is told of every key that begins with one of these. Empty without that.
     pub prefixes: Vec<Vec<u8>>,
@@ -30,10 +30,10 @@ pub struct Tracking {
     /// What `CLIENT CACHING` has said of the next command.
     pub caching: Option<bool>,
     /// The sequence number of the last command whose reply it keeps.
-    pub last_kept: Option<u32>,
-    #[expect(dead_code, reason = "held only for its reference count")]
-    /// For [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked).
-    pub counted: Arc<()>,
+    pub last_cached: Option<u32>,
+    /// Held only for its reference count, which
+    /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads.
+    pub _tracker_ref: Arc<()>,
 }
 
 /// The connection that receives invalidations instead of the tracking client.
@@ -42,7 +42,7 @@ pub struct Redirect {
     /// The id of the client.
     pub client: u64,
     /// Its connection.
-    pub reader: Reader,
+    pub handle: TrackingClientId,
     /// The target has disconnected, so invalidations are dropped.
     pub is_broken: bool,
 }
@@ -59,21 +59,21 @@ pub enum TrackingMode {
     OptOut,
 }
 
-impl Tracking {
+impl ClientTracking {
     /// Whether the client keeps what the next command reads.
-    pub fn is_next_kept(&mut self) -> bool {
+    pub fn is_next_cached(&mut self) -> bool {
         self.caching.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
 
     /// Whether the client keeps what `command`, which begins as number `sequence`, reads: be it by the commands that it runs.
-    pub fn keeps(&mut self, command: &Command, sequence: u32) -> bool {
-        let reads =
-            command.flags.has("readonly") || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
-        let is_kept = self.is_next_kept() && reads;
-        if is_kept {
-            self.last_kept = Some(sequence);
+    pub fn caches_reply(&mut self, command: &Command, sequence: u32) -> bool {
+        let reads = command.flags.contains("readonly")
+            || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
+        let is_cached = self.is_next_cached() && reads;
+        if is_cached {
+            self.last_cached = Some(sequence);
         }
-        is_kept
+        is_cached
     }
 
     /// Whether the client may keep `key` at all.
@@ -82,150 +82,152 @@ impl Tracking {
     }
 }
 
-/// The connection at `place` of worker `worker`, of client `client`.
-pub fn reader_of(worker: usize, place: u32, client: u64) -> Reader {
-    Reader((worker as u128) << 96 | u128::from(place) << 64 | u128::from(client))
+/// The connection at `index` of worker `worker`, of client `client`.
+pub fn client_handle(worker: usize, index: u32, client: u64) -> TrackingClientId {
+    TrackingClientId((worker as u128) << 96 | u128::from(index) << 64 | u128::from(client))
 }
 
-/// The worker, the place and the client of `reader`.
+/// The worker, the place and the client of `handle`.
 #[expect(clippy::cast_possible_truncation, reason = "each part was packed from a value of this width")]
-pub fn parts_of(Reader(reader): Reader) -> (usize, u32, u64) {
-    ((reader >> 96) as usize, (reader >> 64) as u32, reader as u64)
+pub fn unpack_handle(TrackingClientId(handle): TrackingClientId) -> (usize, u32, u64) {
+    ((handle >> 96) as usize, (handle >> 64) as u32, handle as u64)
 }
 
 /// What a client is told that is to forget its copies of `keys`; of all, if one of these has no name.
-pub fn invalidation(keys: &[Outdated]) -> Reply {
-    let mut names: Option<Vec<Reply>> = keys.iter().map(|old| old.key.as_deref().map(Reply::bulk)).collect();
+pub fn invalidation(keys: &[Invalidation]) -> Reply {
+    let mut names: Option<Vec<Reply>> =
+        keys.iter().map(|entry| entry.key.as_deref().map(Reply::bulk)).collect();
     // Invalidations do not name a database.
     names.iter_mut().for_each(Vec::dedup);
     Reply::Push(vec![Reply::bulk("invalidate"), names.map_or(Reply::Null, Reply::Array)])
 }
 
 /// The same as a message of RESP2, for a client that has subscribed to this channel so as to be told.
-pub fn invalidation_message(keys: &[Outdated]) -> Reply {
+pub fn invalidation_message(keys: &[Invalidation]) -> Reply {
     let Reply::Push(mut parts) = invalidation(keys) else { return Reply::Null };
     Reply::Array([Reply::bulk("message"), Reply::bulk(CHANNEL)].into_iter().chain(parts.pop()).collect())
 }
 
 /// What a client is told in RESP3 whose [`Redirect`] is gone.
-pub fn broken(client: u64) -> Reply {
+pub fn redirect_broken_push(client: u64) -> Reply {
     Reply::Push(vec![Reply::bulk("tracking-redir-broken"), number(client)])
 }
 
 impl Session {
     /// Tells the client which of its copies are old. A reply that is still to come may bring such a copy: then once more behind that.
-    pub fn tell_outdated(&mut self, outdated: &[Outdated]) {
-        let push = invalidation(outdated);
-        self.interject(&push);
-        let last_kept = self.settings.tracking.as_ref().and_then(|tracking| tracking.last_kept);
+    pub fn send_invalidations(&mut self, invalidations: &[Invalidation]) {
+        let push = invalidation(invalidations);
+        self.send_push(&push);
+        let last_cached = self.settings.tracking.as_ref().and_then(|tracking| tracking.last_cached);
         if self.settings.resp == Resp::Three
-            && last_kept.is_some_and(|last| self.pipeline.is_unanswered(last))
+            && last_cached.is_some_and(|last| self.pipeline.is_reply_pending(last))
         {
-            self.pipeline.immediate(|out| push.write(&mut Writer::new(out, Resp::Three)));
+            self.pipeline.write_immediate(|out| push.write(&mut Writer::new(out, Resp::Three)));
         }
     }
 
     /// Tells the client which copies of another one are old.
-    pub fn tell_for_other(&mut self, outdated: &[Outdated]) {
+    pub fn send_redirected_invalidations(&mut self, invalidations: &[Invalidation]) {
         let resp = self.settings.resp;
         if resp == Resp::Three {
-            self.interject(&invalidation(outdated));
+            self.send_push(&invalidation(invalidations));
         } else if self.settings.is_subscriber() {
-            let message = invalidation_message(outdated);
-            self.pipeline.interject(|out| message.write(&mut Writer::new(out, resp)));
+            let message = invalidation_message(invalidations);
+            self.pipeline.write_push(|out| message.write(&mut Writer::new(out, resp)));
         }
     }
 
     /// Handles the disconnection of the client that this session's invalidations are redirected to.
-    pub fn lose_redirect(&mut self) {
+    pub fn mark_redirect_broken(&mut self) {
         let redirect = self.settings.tracking.as_mut().and_then(|tracking| tracking.redirect.as_mut());
         let Some(redirect) = redirect.filter(|redirect| !redirect.is_broken) else { return };
         redirect.is_broken = true;
-        let broken = broken(redirect.client);
-        self.entry.note_settings(&self.settings);
-        self.interject(&broken);
+        let push = redirect_broken_push(redirect.client);
+        self.entry.publish_settings(&self.settings);
+        self.send_push(&push);
     }
 }
 
 /// That clients are being told of old copies.
 #[derive(Clone, Default)]
-pub struct Told(Option<watch::Receiver<()>>);
+pub struct InvalidationBarrier(Option<watch::Receiver<()>>);
 
-impl Told {
+impl InvalidationBarrier {
     /// Waits until all that can be told have been sent it.
     pub async fn sent(self) {
-        if let Some(mut over) = self.0 {
+        if let Some(mut done) = self.0 {
             // No value is ever sent: this returns when the sender is dropped.
-            let _ = over.changed().await;
+            let _ = done.changed().await;
         }
     }
 }
 
 /// Sends invalidations for the cache entries that `find` returns. The result also covers all earlier
 /// invalidations, because another task may have processed the same change first.
-pub fn tell(
+pub fn invalidate(
     worker: &Rc<Worker>,
-    shared: &Shared,
+    shared: &SharedState,
     changed_by: Option<u64>,
-    find: impl FnOnce(&mut Copies) -> Vec<Outdated>,
-) -> Told {
-    let mut last = shared.told.lock();
-    let outdated = find(&mut shared.copies.lock());
-    if !outdated.is_empty() {
-        let (under_way, over) = watch::channel(());
-        let (worker, earlier) = (Rc::clone(worker), std::mem::replace(&mut *last, Told(Some(over))));
+    find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>,
+) -> InvalidationBarrier {
+    let mut last = shared.last_invalidation.lock();
+    let invalidations = find(&mut shared.tracking_table.lock());
+    if !invalidations.is_empty() {
+        let (in_flight, done) = watch::channel(());
+        let (worker, earlier) =
+            (Rc::clone(worker), std::mem::replace(&mut *last, InvalidationBarrier(Some(done))));
         tokio::task::spawn_local(async move {
-            send(&worker, outdated, changed_by).await;
+            send(&worker, invalidations, changed_by).await;
             earlier.sent().await;
-            drop(under_way);
+            drop(in_flight);
         });
     }
     last.clone()
 }
 
-async fn send(worker: &Rc<Worker>, mut outdated: Vec<Outdated>, changed_by: Option<u64>) {
-    let (told, mut all_told) = mpsc::channel::<()>(1);
+async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed_by: Option<u64>) {
+    let (guard, mut all_sent) = mpsc::channel::<()>(1);
     // Each reader's together, and the readers of each worker.
-    outdated.sort();
-    outdated.dedup();
-    let mut outdated = outdated.into_iter().peekable();
-    while let Some(first) = outdated.peek() {
-        let (index, ..) = parts_of(first.reader);
-        let mut of_worker = Vec::new();
-        while let Some(next) = outdated.next_if(|next| parts_of(next.reader).0 == index) {
-            of_worker.push(next);
+    invalidations.sort();
+    invalidations.dedup();
+    let mut invalidations = invalidations.into_iter().peekable();
+    while let Some(first) = invalidations.peek() {
+        let (index, ..) = unpack_handle(first.client);
+        let mut for_worker = Vec::new();
+        while let Some(next) = invalidations.next_if(|next| unpack_handle(next.client).0 == index) {
+            for_worker.push(next);
         }
-        let told = told.clone();
+        let guard = guard.clone();
         worker.node().on_worker(index, move |worker| {
-            for (to, keys) in worker.clients().outdate(worker, &of_worker, changed_by) {
-                redirect(worker, to, keys, told.clone());
+            for (target, keys) in worker.clients().invalidate(worker, &for_worker, changed_by) {
+                redirect(worker, target, keys, guard.clone());
             }
-            hold_until_sent(worker, told);
+            hold_until_flushed(worker, guard);
         });
     }
-    drop(told);
+    drop(guard);
     // No value is ever sent: this returns when all senders are dropped.
-    let _ = all_told.recv().await;
+    let _ = all_sent.recv().await;
 }
 
-/// Has `to` told which copies are old of the client that the first of them names. That client hears of it if `to` is gone.
-fn redirect(worker: &Rc<Worker>, to: Reader, keys: Vec<Outdated>, told: mpsc::Sender<()>) {
-    worker.node().on_worker(parts_of(to).0, move |worker| {
-        let is_there = worker.clients().outdate_for_other(worker, to, &keys);
-        if let (false, Some(first)) = (is_there, keys.first()) {
-            let reader = first.reader;
-            worker.node().on_worker(parts_of(reader).0, move |worker| {
-                worker.clients().redirect_broken(worker, reader);
+/// Has `target` told which copies are old of the client that the first of them names. That client hears of it if `target` is gone.
+fn redirect(worker: &Rc<Worker>, target: TrackingClientId, keys: Vec<Invalidation>, guard: mpsc::Sender<()>) {
+    worker.node().on_worker(unpack_handle(target).0, move |worker| {
+        let is_connected = worker.clients().invalidate_redirected(worker, target, &keys);
+        if let (false, Some(first)) = (is_connected, keys.first()) {
+            let handle = first.client;
+            worker.node().on_worker(unpack_handle(handle).0, move |worker| {
+                worker.clients().redirect_broken(worker, handle);
             });
         }
-        hold_until_sent(worker, told);
+        hold_until_flushed(worker, guard);
     });
 }
 
-fn hold_until_sent(worker: &Rc<Worker>, told: mpsc::Sender<()>) {
+fn hold_until_flushed(worker: &Rc<Worker>, guard: mpsc::Sender<()>) {
     let worker = Rc::clone(worker);
     tokio::task::spawn_local(async move {
-        worker.turn_ended().await;
-        drop(told);
+        worker.tick_ended().await;
+        drop(guard);
     });
 }

@@ -9,44 +9,45 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use gyre_cluster::channels::Kind;
-use gyre_cluster::coordinator::Wanted;
+use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::message::{Levels, RequestId};
-use gyre_cluster::modify::Modify;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::pubsub::SubscriptionKind;
 use gyre_cluster::receipt::Receipt;
-use gyre_cluster::transaction::{Around, Draft};
+use gyre_cluster::rmw::Rmw;
+use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
 use gyre_protocol::Reply;
-use gyre_storage::{Extent, KeyRef, Record, TOUCHED_MAX, UnixMillis, Version};
+use gyre_storage::{KeyRef, PREFETCH_KEYS_MAX, Projection, Record, UnixMillis, Version};
 use hashbrown::{HashMap, HashSet};
 use tokio::sync::oneshot;
 
-use crate::client::acl::users::has_users;
+use crate::client::acl::users::is_users_key;
 use crate::client::channels;
 use crate::client::commands::gather::gather;
-use crate::client::commands::{CommandError, Context};
-use crate::client::errands;
+use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::Footprint;
-use crate::client::jobs::{Changed, Job};
+use crate::client::rpc;
+use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 
 /// For so long a transaction is tried, at least, while others change its keys.
-const TRIED_FOR: Duration = Duration::from_secs(2);
+const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
 /// And at least so often.
-const TRIES_MIN: usize = 4;
+const ATTEMPTS_MIN: usize = 4;
 /// From this try on, reads go to all replicas. A replica that is behind on one key rejects the whole transaction, so the commit may
 /// need a particular replica, and a quorum read does not repair a replica that it has not asked.
-const TRY_READING_ALL: usize = 3;
+const READ_ALL_FROM_ATTEMPT: usize = 3;
 /// After so many it is done together with others that hold each other up.
-const TRIES_ALONE: usize = 1;
+const UNGROUPED_ATTEMPTS: usize = 1;
 /// A transaction yields to the event loop at this interval.
-const SLICE: Duration = Duration::from_millis(5);
+const TIME_SLICE: Duration = Duration::from_millis(5);
 /// No more jobs are done together.
-const MEMBERS_MAX: usize = 256;
+const GROUP_SIZE_MAX: usize = 256;
 
-const KEEPS_CHANGING: CommandError =
-    CommandError::text("UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again");
+const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
+    "UNAVAILABLE the transaction kept conflicting with concurrent writes to its keys: try again",
+);
 
 /// How reads and writes of an aborted transaction fail. The client receives the reason for the abort instead.
 const ABORTED: Failure = Failure::Overloaded;
@@ -55,13 +56,13 @@ const ABORTED: Failure = Failure::Overloaded;
 pub struct Transaction {
     /// The time, which stands still.
     pub now: UnixMillis,
-    pub draft: RefCell<Draft>,
+    pub write_set: RefCell<WriteSet>,
     /// Whether it reads at the level of its client. Else what this node holds is enough: the others compare it.
-    is_fresh: bool,
+    reads_at_client_level: bool,
     /// Whether each read first tries to compare, and so to repair, all replicas.
     reads_all_replicas: bool,
     /// What it has seen does not do, and may be out of date.
-    is_doubtful: Cell<bool>,
+    needs_fresh_retry: Cell<bool>,
     /// A script of it was killed. None of what that has written may remain.
     is_killed: Cell<bool>,
     /// A key could not be read.
@@ -72,115 +73,122 @@ pub struct Transaction {
     pub footprint: Footprint,
     /// When it began, or last yielded.
     slice_started: Cell<Instant>,
-    posts: RefCell<Vec<Post>>,
+    messages: RefCell<Vec<PendingMessage>>,
     /// That of the job that is running.
-    changed: RefCell<Option<Changed>>,
+    changed: RefCell<Option<ChangedKeys>>,
 }
 
 /// A message to be published.
-struct Post {
-    kind: Kind,
+struct PendingMessage {
+    kind: SubscriptionKind,
     channel: Vec<u8>,
     message: Vec<u8>,
 }
 
 impl Transaction {
-    fn new(now: UnixMillis, is_fresh: bool, tried: usize) -> Transaction {
+    fn new(now: UnixMillis, reads_at_client_level: bool, attempt: usize) -> Transaction {
         Transaction {
             now,
-            draft: RefCell::default(),
-            is_fresh,
-            reads_all_replicas: is_fresh && tried >= TRY_READING_ALL,
-            is_doubtful: Cell::new(false),
+            write_set: RefCell::default(),
+            reads_at_client_level,
+            reads_all_replicas: reads_at_client_level && attempt >= READ_ALL_FROM_ATTEMPT,
+            needs_fresh_retry: Cell::new(false),
             is_killed: Cell::new(false),
             failure: Cell::new(None),
             aborted_by: RefCell::default(),
             footprint: Footprint::default(),
             slice_started: Cell::new(Instant::now()),
-            posts: RefCell::default(),
+            messages: RefCell::default(),
             changed: RefCell::default(),
         }
     }
 
-    /// Lets the worker serve other clients, if this transaction has run for a [`SLICE`].
+    /// Lets the worker serve other clients, if this transaction has run for a [`TIME_SLICE`].
     pub async fn yield_if_due(&self) {
-        if self.slice_started.get().elapsed() >= SLICE {
+        if self.slice_started.get().elapsed() >= TIME_SLICE {
             tokio::task::yield_now().await;
             self.slice_started.set(Instant::now());
         }
     }
 
     /// What it sees of `key`.
-    pub async fn read(&self, cx: &Context, key: KeyRef<'_>) -> Outcome {
+    pub async fn read(&self, cx: &CommandContext, key: KeyRef<'_>) -> Outcome {
         self.yield_if_due().await;
-        if !self.has_at_hand(cx, key)
+        if !self.try_read_locally(cx, key)
             && let Err(failure) = self.fetch(cx, key).await
         {
             return Outcome::Failed(failure);
         }
-        Outcome::Record(self.draft.borrow().get(key).cloned().unwrap_or_default().detached())
+        Outcome::Record(self.write_set.borrow().get(key).cloned().unwrap_or_default().detached())
     }
 
     /// Reads `keys`, which it is going to need. One after the other they would each wait: for memory, the disk, or another node.
     pub async fn read_all(
         &self,
-        cx: &Context,
+        cx: &CommandContext,
         keys: impl Iterator<Item = KeyRef<'_>>,
     ) -> Result<(), CommandError> {
-        let (keys, mut far) = (Vec::from_iter(keys), Vec::new());
-        for some in keys.chunks(TOUCHED_MAX) {
-            cx.node().store.touch(some.iter().map(KeyRef::hash64));
-            far.extend(some.iter().copied().filter(|key| !self.has_at_hand(cx, *key)));
+        let (keys, mut missing) = (Vec::from_iter(keys), Vec::new());
+        for chunk in keys.chunks(PREFETCH_KEYS_MAX) {
+            cx.node().store.prefetch(chunk.iter().map(KeyRef::hash64));
+            missing.extend(chunk.iter().copied().filter(|key| !self.try_read_locally(cx, *key)));
         }
-        if !far.is_empty() {
+        if !missing.is_empty() {
             let mut distinct = HashSet::new();
-            far.retain(|key| distinct.insert(*key));
-            gather(far, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
+            missing.retain(|key| distinct.insert(*key));
+            gather(missing, async |key| self.fetch(cx, key).await.map_err(CommandError::Cluster)).await?;
         }
         Ok(())
     }
 
     /// Whether `key` is in the read set, after trying to add it from the local store without blocking.
-    fn has_at_hand(&self, cx: &Context, key: KeyRef<'_>) -> bool {
+    fn try_read_locally(&self, cx: &CommandContext, key: KeyRef<'_>) -> bool {
         if self.is_aborted() {
             return false;
         }
-        if self.draft.borrow().get(key).is_some() {
+        if self.write_set.borrow().get(key).is_some() {
             return true;
         }
         let node = cx.node();
-        let is_enough = !self.is_fresh && node.rings.load().present.replicas(key.slot()).contains(&node.id);
-        let record = is_enough.then(|| node.store.try_read(key.to(Extent::Whole)).ok().flatten()).flatten();
-        record.is_some_and(|record| self.keep(cx, key, record).is_ok())
+        let can_read_locally =
+            !self.reads_at_client_level && node.rings.load().current.replicas(key.slot()).contains(&node.id);
+        let record = can_read_locally
+            .then(|| node.store.try_read(key.with_projection(Projection::Whole)).ok().flatten())
+            .flatten();
+        record.is_some_and(|record| self.add_to_read_set(cx, key, record).is_ok())
     }
 
     /// Adds `record` to the read set, or aborts if it does not fit.
-    fn keep(&self, cx: &Context, key: KeyRef<'_>, record: Record) -> Result<(), Failure> {
+    fn add_to_read_set(&self, cx: &CommandContext, key: KeyRef<'_>, record: Record) -> Result<(), Failure> {
         if let Err(error) = self.footprint.add_read(cx, key, &record) {
             self.abort(&error);
             return Err(ABORTED);
         }
-        self.draft.borrow_mut().read(key, record);
+        self.write_set.borrow_mut().read(key, record);
         Ok(())
     }
 
     /// Reads `key` through the coordinator, and adds it to the read set.
-    async fn fetch(&self, cx: &Context, key: KeyRef<'_>) -> Result<(), Failure> {
+    async fn fetch(&self, cx: &CommandContext, key: KeyRef<'_>) -> Result<(), Failure> {
         if self.is_aborted() {
             return Err(ABORTED);
         }
-        let level = if self.is_fresh { cx.levels().read } else { Consistency::One };
-        let (key, level) = (key.to(Extent::Whole), Level { consistency: level, ..cx.levels().reading() });
+        let level = if self.reads_at_client_level { cx.levels().read } else { Consistency::One };
+        let (key, level) = (
+            key.with_projection(Projection::Whole),
+            Level { consistency: level, ..cx.levels().read_level() },
+        );
         let read = |level| {
-            cx.worker()
-                .ask(move |core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, level))
+            cx.worker().execute(move |core, shell, now, tag| {
+                core.read(shell, now, tag, key, ReadMode::Record, level);
+            })
         };
         if self.reads_all_replicas {
             // It fails if a replica is down, and the commit does not need that replica then.
             let _ = read(Level::strict(Consistency::All)).await;
         }
         match read(level).await {
-            Outcome::Record(record) => self.keep(cx, key, record)?,
+            Outcome::Record(record) => self.add_to_read_set(cx, key, record)?,
             Outcome::Failed(failure) => self.failure.set(Some(failure)),
             other => unreachable!("unexpected outcome of a read: {other:?}"),
         }
@@ -188,30 +196,30 @@ impl Transaction {
     }
 
     /// Changes `key`, as it sees it.
-    pub async fn modify(&self, cx: &Context, key: KeyRef<'_>, modify: &Modify<'_>) -> Outcome {
+    pub async fn rmw(&self, cx: &CommandContext, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Outcome {
         self.yield_if_due().await;
-        if !self.has_at_hand(cx, key)
+        if !self.try_read_locally(cx, key)
             && let Err(failure) = self.fetch(cx, key).await
         {
             return Outcome::Failed(failure);
         }
         let node = cx.node();
         let stamp = |seen: Version| node.clock.stamp_after(node.now(), node.id.0, seen);
-        let (actor, pusher) = (node.actor.current(), cx.worker().look(|core| core.pusher(key)));
-        let around = Around { now: self.now, actor, pusher, stamp: &stamp };
-        let draft = &mut *self.draft.borrow_mut();
-        let before = draft.written_bytes();
-        let changed = draft.modify(key, modify, &around);
-        self.footprint.remove_values(before.saturating_sub(draft.written_bytes()));
-        if self.footprint.add_value(cx, draft.written_bytes().saturating_sub(before)).is_err() {
+        let (actor, writer_id) = (node.actor.current(), cx.worker().inspect(|core| core.writer_id(key)));
+        let env = WriteSetEnv { now: self.now, actor, writer_id, stamp: &stamp };
+        let write_set = &mut *self.write_set.borrow_mut();
+        let before = write_set.written_bytes();
+        let result = write_set.apply_rmw(key, rmw, &env);
+        self.footprint.remove_values(before.saturating_sub(write_set.written_bytes()));
+        if self.footprint.add_value(cx, write_set.written_bytes().saturating_sub(before)).is_err() {
             return Outcome::Failed(ABORTED);
         }
-        if let Err(error) = changed
+        if let Err(error) = result
             && error.is_over_limit()
         {
             self.abort(&error.into());
         }
-        changed.map_or_else(Outcome::Refused, Outcome::Modified)
+        result.map_or_else(Outcome::Rejected, Outcome::Modified)
     }
 
     /// Fails the transaction as a whole with `error`, unless an earlier error has done so.
@@ -229,15 +237,15 @@ impl Transaction {
     }
 
     /// The job that is running has changed `key`.
-    pub fn note_changed(&self, key: KeyRef<'_>) {
+    pub fn record_changed_key(&self, key: KeyRef<'_>) {
         if let Some(changed) = &*self.changed.borrow() {
             changed.borrow_mut().insert((key.db, key.key.to_vec()));
         }
     }
 
     /// What it has seen is not what its client wants. If it may be out of date it runs again.
-    pub fn doubt(&self) {
-        self.is_doubtful.set(!self.is_fresh);
+    pub fn retry_if_stale(&self) {
+        self.needs_fresh_retry.set(!self.reads_at_client_level);
     }
 
     /// A script of it was killed: all others run again.
@@ -246,148 +254,164 @@ impl Transaction {
     }
 
     /// Publishes `message` after the commit, or aborts if it does not fit in memory. `cx` belongs to this transaction.
-    pub fn post(&self, cx: &Context, kind: Kind, channel: &[u8], message: &[u8]) {
-        if self.footprint.add_value(cx, size_of::<Post>() + channel.len() + message.len()).is_ok() {
-            self.posts.borrow_mut().push(Post { kind, channel: channel.to_vec(), message: message.to_vec() });
+    pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
+        if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
+            self.messages.borrow_mut().push(PendingMessage {
+                kind,
+                channel: channel.to_vec(),
+                message: message.to_vec(),
+            });
         }
     }
 }
 
 /// Jobs that wait for one of the same [group](GroupKey). They are done together with the next.
-pub type Groups = RefCell<HashMap<GroupKey, Vec<Member>>>;
+pub type Groups = RefCell<HashMap<GroupKey, Vec<GroupMember>>>;
 
 /// What jobs have in common that are done together: their levels, and the hash of their first key. Those that are contended have none.
 pub type GroupKey = (Levels, Option<u64>);
 
 /// A job on its way, for a client that waits.
-pub struct Member {
-    cx: Context,
-    job: Rc<Job>,
-    told: Option<oneshot::Sender<Reply>>,
+pub struct GroupMember {
+    cx: CommandContext,
+    request: Rc<TransactionRequest>,
+    reply_sender: Option<oneshot::Sender<Reply>>,
     /// What it is answered, if it does nothing any more.
-    killed: Option<Reply>,
+    killed_reply: Option<Reply>,
     /// Its arguments count against the memory budget while it waits for another group.
     queued: Cell<Footprint>,
 }
 
-/// Does `job` on this node: its reply is true once all that it has written is where it belongs.
+/// Does `request` on this node: its reply is true once all that it has written is where it belongs.
 ///
 /// Group commit: requests with the same first key that arrive meanwhile run one after the other on the same
 /// write set, and commit together. A busy queue therefore costs one round trip per group, not per request.
 /// Requests that have different first keys but have conflicted are grouped in the same way.
-pub async fn run(cx: &Context, job: &Rc<Job>) -> Reply {
-    let (groups, member) = (&cx.connections().groups, Member::new(cx, job));
-    let first = job.first_key().map(|key| key.hash64()).filter(|_| !job.is_contended);
-    if first.is_none() && !job.is_contended {
-        return together(&mut vec![member], |_| ()).await.pop().unwrap_or(Reply::Null);
+pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply {
+    let (groups, member) = (&cx.connections().groups, GroupMember::new(cx, request));
+    let group_key = request.first_key().map(|key| key.hash64()).filter(|_| !request.is_contended);
+    if group_key.is_none() && !request.is_contended {
+        return run_as_group(&mut vec![member], |_| ()).await.pop().unwrap_or(Reply::Null);
     }
-    let (first, own_worker) = ((job.levels, first), cx.worker().index);
-    let worker = *cx.shared().groups.lock().entry(first).or_insert(own_worker);
+    let (group_key, own_worker) = ((request.levels, group_key), cx.worker().index);
+    let worker = *cx.shared().groups.lock().entry(group_key).or_insert(own_worker);
     if worker != own_worker
-        && let Some(reply) = job.run_on(cx, worker).await
+        && let Some(reply) = request.run_on_worker(cx, worker).await
     {
         return reply;
     }
-    let (told, reply) = oneshot::channel();
-    let is_led = groups.borrow().contains_key(&first);
-    if is_led {
+    let (reply_sender, reply) = oneshot::channel();
+    let is_running = groups.borrow().contains_key(&group_key);
+    if is_running {
         let queued = Footprint::default();
-        if let Err(error) = queued.add_value(cx, job.memory_bytes()) {
+        if let Err(error) = queued.add_value(cx, request.memory_bytes()) {
             return error.into();
         }
-        let member = Member { told: Some(told), queued: Cell::new(queued), ..member };
-        groups.borrow_mut().entry(first).or_default().push(member);
+        let member = GroupMember { reply_sender: Some(reply_sender), queued: Cell::new(queued), ..member };
+        groups.borrow_mut().entry(group_key).or_default().push(member);
         return reply.await.unwrap_or(Reply::Null);
     }
-    groups.borrow_mut().insert(first, Vec::new());
-    let own = lead(groups, first, vec![member]).await;
-    if let Some(next) = next_of(cx, first) {
+    groups.borrow_mut().insert(group_key, Vec::new());
+    let own_reply = run_group(groups, group_key, vec![member]).await;
+    if let Some(next) = next_group(cx, group_key) {
         let cx = cx.copy();
         tokio::task::spawn_local(async move {
             let mut next = Some(next);
             while let Some(members) = next {
-                lead(&cx.connections().groups, first, members).await;
-                next = next_of(&cx, first);
+                run_group(&cx.connections().groups, group_key, members).await;
+                next = next_group(&cx, group_key);
             }
         });
     }
-    own
+    own_reply
 }
 
 /// Those that wait for the job before them. Without any there is no group any more.
-fn next_of(cx: &Context, first: GroupKey) -> Option<Vec<Member>> {
+fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMember>> {
     let mut groups = cx.connections().groups.borrow_mut();
-    let next = std::mem::take(groups.get_mut(&first)?);
+    let next = std::mem::take(groups.get_mut(&group_key)?);
     if next.is_empty() {
-        groups.remove(&first);
-        let mut places = cx.shared().groups.lock();
-        if places.get(&first) == Some(&cx.worker().index) {
-            places.remove(&first);
+        groups.remove(&group_key);
+        let mut workers = cx.shared().groups.lock();
+        if workers.get(&group_key) == Some(&cx.worker().index) {
+            workers.remove(&group_key);
         }
     }
     Some(next).filter(|next| !next.is_empty())
 }
 
 /// Does all `members`, and those that come meanwhile. Answers the reply of the first.
-async fn lead(groups: &Groups, first: GroupKey, mut members: Vec<Member>) -> Reply {
-    let replies = together(&mut members, |members| {
-        if members.len() < MEMBERS_MAX
-            && let Some(waiting) = groups.borrow_mut().get_mut(&first)
+async fn run_group(groups: &Groups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
+    let replies = run_as_group(&mut members, |members| {
+        if members.len() < GROUP_SIZE_MAX
+            && let Some(waiting) = groups.borrow_mut().get_mut(&group_key)
         {
             members.append(waiting);
         }
     });
     let mut replies = replies.await.into_iter();
-    let own = replies.next().unwrap_or(Reply::Null);
+    let own_reply = replies.next().unwrap_or(Reply::Null);
     let mut members = members.into_iter();
-    if let Some(told) = members.next().and_then(|member| member.told) {
-        let _ = told.send(own);
-        members.zip(replies).for_each(|(member, reply)| member.tell(reply));
+    if let Some(reply_sender) = members.next().and_then(|member| member.reply_sender) {
+        let _ = reply_sender.send(own_reply);
+        members.zip(replies).for_each(|(member, reply)| member.send_reply(reply));
         return Reply::Null;
     }
-    members.zip(replies).for_each(|(member, reply)| member.tell(reply));
-    own
+    members.zip(replies).for_each(|(member, reply)| member.send_reply(reply));
+    own_reply
 }
 
-impl Member {
-    fn new(cx: &Context, job: &Rc<Job>) -> Member {
-        Member { cx: cx.copy(), job: Rc::clone(job), told: None, killed: None, queued: Cell::default() }
+impl GroupMember {
+    fn new(cx: &CommandContext, request: &Rc<TransactionRequest>) -> GroupMember {
+        GroupMember {
+            cx: cx.copy(),
+            request: Rc::clone(request),
+            reply_sender: None,
+            killed_reply: None,
+            queued: Cell::default(),
+        }
     }
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
         drop(self.queued.take());
         // What an earlier run has changed does not count.
-        transaction.changed.replace(self.job.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
-        match &self.killed {
+        transaction
+            .changed
+            .replace(self.request.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
+        match &self.killed_reply {
             Some(reply) => reply.clone(),
-            None => self.job.run_once(&self.cx.within(Rc::clone(transaction), self.job.id)).await,
+            None => {
+                self.request
+                    .run_once(&self.cx.within_transaction(Rc::clone(transaction), self.request.id))
+                    .await
+            }
         }
     }
 
     /// Does it with all others that are contended.
-    async fn meet(&self, keys: &[KeyBuf]) -> Reply {
-        match &self.killed {
+    async fn run_contended(&self, keys: &[KeyBuf]) -> Reply {
+        match &self.killed_reply {
             Some(reply) => reply.clone(),
-            None => Box::pin(self.job.meet(&self.cx, keys)).await,
+            None => Box::pin(self.request.run_contended(&self.cx, keys)).await,
         }
     }
 
-    fn tell(self, reply: Reply) {
-        if let Some(told) = self.told {
+    fn send_reply(self, reply: Reply) {
+        if let Some(reply_sender) = self.reply_sender {
             // The client may have disconnected.
-            let _ = told.send(reply);
+            let _ = reply_sender.send(reply);
         }
     }
 }
 
 /// Does all `members` as one transaction, with those that `join` adds while they run. Answers the reply of each.
-async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) -> Vec<Reply> {
+async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<GroupMember>)) -> Vec<Reply> {
     let Some(cx) = members.first().map(|first| first.cx.copy()) else { return Vec::new() };
-    let (begun, mut held, mut is_fresh) = (cx.worker().now().mono, None, false);
+    let (started_at, mut locked_by, mut reads_at_client_level) = (cx.worker().now().mono, None, false);
     let mut written: Vec<KeyBuf> = Vec::new();
-    for tried in 1.. {
-        let transaction = Rc::new(Transaction::new(cx.now(), is_fresh, tried));
-        if is_fresh {
+    for attempt in 1.. {
+        let transaction = Rc::new(Transaction::new(cx.now(), reads_at_client_level, attempt));
+        if reads_at_client_level {
             // It will most likely need the same again. A failure is kept, and seen below.
             let _ = transaction.read_all(&cx, written.iter().map(KeyBuf::key)).await;
         }
@@ -403,7 +427,7 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         }
         if transaction.is_killed.get() {
             if let Some(member) = members.get_mut(replies.len().saturating_sub(1)) {
-                member.killed = replies.pop();
+                member.killed_reply = replies.pop();
             }
             continue;
         }
@@ -411,36 +435,37 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
         {
             // The members need this memory to run alone.
             drop((transaction, replies));
-            give_back(&cx, held).await;
-            return apart(members, error.into()).await;
+            release_locks(&cx, locked_by).await;
+            return run_individually(members, error.into()).await;
         }
-        if transaction.is_doubtful.get() {
+        if transaction.needs_fresh_retry.get() {
             // Fresh reads wait for other transactions, which may need these locks.
-            give_back(&cx, held.take()).await;
-            is_fresh = true;
+            release_locks(&cx, locked_by.take()).await;
+            reads_at_client_level = true;
             continue;
         }
-        let draft = transaction.draft.take();
-        written = draft.written().map(|(key, ..)| key.clone()).collect();
-        let (outcome, receipt) = commit(&cx, draft, is_fresh, held).await;
+        let write_set = transaction.write_set.take();
+        written = write_set.written().map(|(key, ..)| key.clone()).collect();
+        let (outcome, receipt) = commit(&cx, write_set, reads_at_client_level, locked_by).await;
         members.iter().for_each(|member| member.cx.add_receipts(receipt));
         match outcome {
             Outcome::Committed => {
-                if written.iter().any(|key| has_users(key.key().db, key.key().key)) {
-                    errands::renew_users_everywhere(&cx).await;
+                if written.iter().any(|key| is_users_key(key.key().db, key.key().key)) {
+                    rpc::refresh_users_on_all_nodes(&cx).await;
                 }
-                for Post { kind, channel, message } in transaction.posts.take() {
+                for PendingMessage { kind, channel, message } in transaction.messages.take() {
                     // It is told at most once.
                     let _ = channels::publish(cx.worker(), cx.shared(), (kind, &channel), &message).await;
                 }
                 return replies;
             }
-            Outcome::Stale { held: by, is_behind } => {
-                (held, is_fresh) = (Some(by), is_behind);
-                if tried == TRIES_ALONE && members.iter().all(|member| !member.job.is_contended) {
+            Outcome::Stale { retry_id: holder, is_behind } => {
+                (locked_by, reads_at_client_level) = (Some(holder), is_behind);
+                if attempt == UNGROUPED_ATTEMPTS && members.iter().all(|member| !member.request.is_contended)
+                {
                     drop((transaction, replies));
-                    give_back(&cx, held).await;
-                    return join_all(members.iter().map(|member| member.meet(&written))).await;
+                    release_locks(&cx, locked_by).await;
+                    return join_all(members.iter().map(|member| member.run_contended(&written))).await;
                 }
             }
             Outcome::Failed(failure @ (Failure::Timeout { .. } | Failure::Overloaded)) => {
@@ -448,28 +473,30 @@ async fn together(members: &mut Vec<Member>, join: impl Fn(&mut Vec<Member>)) ->
             }
             Outcome::Failed(failure) => {
                 drop((transaction, replies));
-                return apart(members, CommandError::Cluster(failure).into()).await;
+                return run_individually(members, CommandError::Cluster(failure).into()).await;
             }
             _ => break,
         }
-        if tried >= TRIES_MIN && cx.worker().now().mono.since(begun) > TRIED_FOR {
+        if attempt >= ATTEMPTS_MIN && cx.worker().now().mono.since(started_at) > RETRY_DURATION_MIN {
             break;
         }
     }
-    give_back(&cx, held).await;
-    vec![KEEPS_CHANGING.into(); members.len()]
+    release_locks(&cx, locked_by).await;
+    vec![TOO_MANY_CONFLICTS.into(); members.len()]
 }
 
 /// Nothing was done, because of `failure`. That may concern only one of the `members`: each tries alone.
-async fn apart(members: &[Member], failure: Reply) -> Vec<Reply> {
+async fn run_individually(members: &[GroupMember], failure: Reply) -> Vec<Reply> {
     if members.len() == 1 {
         return vec![failure];
     }
     let mut replies = Vec::new();
     for member in members {
-        let mut alone =
-            vec![Member { killed: member.killed.clone(), ..Member::new(&member.cx, &member.job) }];
-        let reply = Box::pin(together(&mut alone, |_| ())).await;
+        let mut group = vec![GroupMember {
+            killed_reply: member.killed_reply.clone(),
+            ..GroupMember::new(&member.cx, &member.request)
+        }];
+        let reply = Box::pin(run_as_group(&mut group, |_| ())).await;
         // The reply is held until all members have run. It is final, so exhausting the budget only fails later members.
         let footprint = Footprint::default();
         let _ = footprint.add_value(&member.cx, reply.iter().map(Reply::memory_bytes).sum());
@@ -479,25 +506,27 @@ async fn apart(members: &[Member], failure: Reply) -> Vec<Reply> {
 }
 
 async fn commit(
-    cx: &Context,
-    draft: Draft,
-    is_fresh: bool,
-    held: Option<RequestId>,
+    cx: &CommandContext,
+    write_set: WriteSet,
+    reads_at_client_level: bool,
+    locked_by: Option<RequestId>,
 ) -> (Outcome, Option<Receipt>) {
-    let parts = draft.into_parts();
-    if parts.is_empty() && held.is_none() {
+    let parts = write_set.into_parts();
+    if parts.is_empty() && locked_by.is_none() {
         return (Outcome::Committed, None);
     }
     let levels = cx.levels();
     cx.worker()
-        .ask(|core, shell, now, tag| core.commit(shell, now, tag, parts, levels, is_fresh, held))
+        .execute(|core, shell, now, tag| {
+            core.commit(shell, now, tag, parts, levels, reads_at_client_level, locked_by);
+        })
         .with_receipt()
         .await
 }
 
 /// Unlocks what an earlier try has locked.
-async fn give_back(cx: &Context, held: Option<RequestId>) {
-    if held.is_some() {
-        commit(cx, Draft::default(), true, held).await;
+async fn release_locks(cx: &CommandContext, locked_by: Option<RequestId>) {
+    if locked_by.is_some() {
+        commit(cx, WriteSet::default(), true, locked_by).await;
     }
 }

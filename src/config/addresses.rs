@@ -40,8 +40,8 @@ impl Addresses {
     /// Parses a list separated by spaces or commas. Each entry is an IP address, `*`, `::*` or `localhost`; a
     /// `-` prefix marks it as optional.
     pub fn parse(text: &str) -> Option<Addresses> {
-        let words = text.split([' ', ',']).filter(|word| !word.is_empty());
-        let mut all = words.map(Address::parse).collect::<Option<Vec<_>>>()?.into_iter();
+        let entries = text.split([' ', ',']).filter(|entry| !entry.is_empty());
+        let mut all = entries.map(Address::parse).collect::<Option<Vec<_>>>()?.into_iter();
         let addresses = Addresses { first: all.next()?, others: all.collect() };
         (addresses.others.len() < ADDRESSES_MAX).then_some(addresses)
     }
@@ -58,13 +58,13 @@ impl Addresses {
 
     /// The address for remote machines to connect to: the first non-loopback address, or else the first
     /// address.
-    pub fn outer(&self) -> IpAddr {
+    pub fn remote_ip(&self) -> IpAddr {
         self.iter().find(|address| !is_loopback(address.ip)).unwrap_or(self.first).ip
     }
 
     /// The address for local programs to connect to: loopback if it reaches a listener, or else the first
     /// address.
-    pub fn inner(&self) -> IpAddr {
+    pub fn local_ip(&self) -> IpAddr {
         let loopback = self.iter().find_map(|address| match address.ip {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Some(Ipv4Addr::LOCALHOST.into()),
             IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Some(Ipv6Addr::LOCALHOST.into()),
@@ -119,16 +119,16 @@ mod tests {
     }
 
     #[test]
-    fn addresses_read_as_in_redis_and_back() {
-        for (text, shown) in [
+    fn addresses_round_trip_in_redis_syntax() {
+        for (text, expected) in [
             ("127.0.0.1 ::1", "127.0.0.1 ::1"),
             ("127.0.0.1 -::1", "127.0.0.1 -::1"),
             ("* -::*", "* -::*"),
             ("0.0.0.0", "*"),
             ("localhost,10.0.0.1", "127.0.0.1 10.0.0.1"),
         ] {
-            assert_eq!(parse(text).to_string(), shown);
-            assert_eq!(parse(shown), parse(text));
+            assert_eq!(parse(text).to_string(), expected);
+            assert_eq!(parse(expected), parse(text));
         }
         assert_eq!(Addresses::default(), parse("* -::*"));
         for text in ["", " ", "-", "example.org", "127.0.0.1 x", &"::1 ".repeat(17)] {
@@ -137,8 +137,8 @@ mod tests {
     }
 
     #[test]
-    fn others_dial_an_address_that_they_reach() {
-        for (text, outer, inner) in [
+    fn remote_and_local_clients_get_a_reachable_address() {
+        for (text, remote_ip, local_ip) in [
             ("127.0.0.1 10.0.0.1", "10.0.0.1", "127.0.0.1"),
             ("10.0.0.1 ::1", "10.0.0.1", "::1"),
             ("127.0.0.1 ::1", "127.0.0.1", "127.0.0.1"),
@@ -147,8 +147,8 @@ mod tests {
         ] {
             let addresses = parse(text);
             assert_eq!(
-                (addresses.outer().to_string(), addresses.inner().to_string()),
-                (outer.into(), inner.into())
+                (addresses.remote_ip().to_string(), addresses.local_ip().to_string()),
+                (remote_ip.into(), local_ip.into())
             );
         }
         assert!(parse("127.0.0.2 ::1").are_loopback() && !parse("127.0.0.1 *").are_loopback());

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 /// The source of a setting's value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum SettingSource {
     /// `--name` on the command line.
     Flag(String),
     /// `GYRE_NAME` in the environment.
@@ -22,19 +22,19 @@ pub enum Origin {
     Command(String),
 }
 
-impl Origin {
-    pub fn file(path: &Path, key: &str) -> Origin {
-        Origin::File { path: path.to_path_buf(), key: key.into() }
+impl SettingSource {
+    pub fn file(path: &Path, key: &str) -> SettingSource {
+        SettingSource::File { path: path.to_path_buf(), key: key.into() }
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Flag(name) => write!(f, "--{name} on the command line"),
-            Origin::Variable(name) => write!(f, "{name} in the environment"),
-            Origin::File { path, key } => write!(f, "{key} in {}", path.display()),
-            Origin::Command(name) => write!(f, "{name} in CONFIG SET"),
+            SettingSource::Flag(name) => write!(f, "--{name} on the command line"),
+            SettingSource::Variable(name) => write!(f, "{name} in the environment"),
+            SettingSource::File { path, key } => write!(f, "{key} in {}", path.display()),
+            SettingSource::Command(name) => write!(f, "{name} in CONFIG SET"),
         }
     }
 }
@@ -45,14 +45,14 @@ pub enum ConfigError {
     /// No setting has this name.
     #[error("unknown setting: {origin}{}", suggestion(.closest))]
     Unknown {
-        origin: Origin,
+        origin: SettingSource,
         /// The most similar setting name, offered as a suggestion.
         closest: Option<&'static str>,
     },
     /// The value is invalid for the setting.
     #[error("bad value for {origin}: '{value}'; it must be {expected}")]
     BadValue {
-        origin: Origin,
+        origin: SettingSource,
         /// The rejected value, or `<hidden>` for secrets.
         value: String,
         /// A description of the valid values.
@@ -107,25 +107,25 @@ impl ConfigError {
     /// wording where Redis has an equivalent error.
     pub fn reply_text(&self) -> String {
         match self {
-            ConfigError::Unknown { origin: Origin::Command(name), .. } => {
+            ConfigError::Unknown { origin: SettingSource::Command(name), .. } => {
                 format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
             }
-            ConfigError::BadValue { origin: Origin::Command(name), value, expected } => {
-                failed(name, &reason(value, expected))
+            ConfigError::BadValue { origin: SettingSource::Command(name), value, expected } => {
+                config_set_error(name, &reason(value, expected))
             }
-            ConfigError::Immutable { name } => failed(name, "can't set immutable config"),
-            ConfigError::Duplicate { name } => failed(name, "duplicate parameter"),
-            ConfigError::Fixed { name, .. } => failed(name, &self.to_string()),
-            ConfigError::MaxMemory => failed("maxmemory", &self.to_string()),
-            ConfigError::TooManyClients { .. } => failed("maxclients", &self.to_string()),
+            ConfigError::Immutable { name } => config_set_error(name, "can't set immutable config"),
+            ConfigError::Duplicate { name } => config_set_error(name, "duplicate parameter"),
+            ConfigError::Fixed { name, .. } => config_set_error(name, &self.to_string()),
+            ConfigError::MaxMemory => config_set_error("maxmemory", &self.to_string()),
+            ConfigError::TooManyClients { .. } => config_set_error("maxclients", &self.to_string()),
             ConfigError::Access { source, .. } => format!("ERR Rewriting config file: {source}"),
             other => format!("ERR {other}"),
         }
     }
 }
 
-fn failed(name: &str, why: &str) -> String {
-    format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")
+fn config_set_error(name: &str, message: &str) -> String {
+    format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {message}")
 }
 
 /// Explains why `value` does not match `expected`, using Redis's wording for integers and enums.

@@ -18,19 +18,19 @@ impl KeyEvents {
     pub fn parse(text: &str) -> Option<KeyEvents> {
         let bit = |letter| match letter {
             'A' => Some((1 << ALL) - 1),
-            _ => LETTERS.find(letter).map(|at| 1 << at),
+            _ => LETTERS.find(letter).map(|index| 1 << index),
         };
         text.chars().try_fold(KeyEvents(0), |KeyEvents(bits), letter| Some(KeyEvents(bits | bit(letter)?)))
     }
 
     /// Whether the event class or channel type with this letter is enabled.
     pub fn has(self, letter: char) -> bool {
-        LETTERS.find(letter).is_some_and(|at| self.0 & 1 << at != 0)
+        LETTERS.find(letter).is_some_and(|index| self.0 & 1 << index != 0)
     }
 
     /// Whether any channel type is enabled. Checked for every command.
     #[inline]
-    pub fn are_any(self) -> bool {
+    pub fn is_enabled(self) -> bool {
         self.0 & CHANNELS != 0
     }
 }
@@ -38,8 +38,8 @@ impl KeyEvents {
 impl fmt::Display for KeyEvents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_all = LETTERS.chars().take(ALL).all(|letter| self.has(letter));
-        let shown = LETTERS.chars().skip(if has_all { ALL } else { 0 }).filter(|letter| self.has(*letter));
-        write!(f, "{}{}", if has_all { "A" } else { "" }, shown.collect::<String>())
+        let letters = LETTERS.chars().skip(if has_all { ALL } else { 0 }).filter(|letter| self.has(*letter));
+        write!(f, "{}{}", if has_all { "A" } else { "" }, letters.collect::<String>())
     }
 }
 
@@ -48,16 +48,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_come_back_as_redis_shows_them() {
-        for (text, shown) in
+    fn flags_are_formatted_as_in_redis() {
+        for (text, expected) in
             [("", ""), ("gKE", "gKE"), ("$lshzxeKE", "$lshzxeKE"), ("KA", "AK"), ("EnAg", "AnE")]
         {
-            assert_eq!(KeyEvents::parse(text).unwrap().to_string(), shown);
+            assert_eq!(KeyEvents::parse(text).unwrap().to_string(), expected);
         }
         assert_eq!((KeyEvents::parse("Km"), KeyEvents::parse("K E")), (None, None));
         let events = KeyEvents::parse("El").unwrap();
-        assert!(events.are_any() && events.has('l') && !events.has('K') && !events.has('s'));
-        assert!(!KeyEvents::parse("An").unwrap().are_any(), "neither K nor E is set");
-        assert!(KeyEvents::parse("K").unwrap().are_any());
+        assert!(events.is_enabled() && events.has('l') && !events.has('K') && !events.has('s'));
+        assert!(!KeyEvents::parse("An").unwrap().is_enabled(), "neither K nor E is set");
+        assert!(KeyEvents::parse("K").unwrap().is_enabled());
     }
 }

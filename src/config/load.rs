@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use toml_edit::{DocumentMut, Item, Value};
 
 use super::Config;
-use super::error::{ConfigError, Origin};
+use super::error::{ConfigError, SettingSource};
 use super::memory;
 use super::rules;
 use super::table::{SETTINGS, Setting, find};
@@ -18,7 +18,7 @@ pub const VARIABLE_PREFIX: &str = "GYRE_";
 const FILE_SETTING: &str = "config";
 
 /// Explicitly set values and their sources, by setting name.
-type Given = BTreeMap<&'static str, (Origin, String)>;
+type ExplicitValues = BTreeMap<&'static str, (SettingSource, String)>;
 
 impl Config {
     /// Loads the configuration from, in order of precedence: `flags` (names without leading dashes), the
@@ -29,34 +29,34 @@ impl Config {
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Config, ConfigError> {
         let mut file = None;
-        let mut from_environment = Given::new();
+        let mut from_environment = ExplicitValues::new();
         for (variable, value) in variables {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
             let name = name.to_ascii_lowercase().replace('_', "-");
             if name == FILE_SETTING {
                 file = Some(PathBuf::from(value));
             } else {
-                insert(&mut from_environment, &name, Origin::Variable(variable), value)?;
+                insert(&mut from_environment, &name, SettingSource::Variable(variable), value)?;
             }
         }
-        let mut from_flags = Given::new();
+        let mut from_flags = ExplicitValues::new();
         for (name, value) in flags {
             if name == FILE_SETTING {
                 file = Some(PathBuf::from(value));
             } else {
-                insert(&mut from_flags, &name, Origin::Flag(name.clone()), value)?;
+                insert(&mut from_flags, &name, SettingSource::Flag(name.clone()), value)?;
             }
         }
-        let mut given = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
-        given.extend(from_environment);
-        given.extend(from_flags);
+        let mut explicit = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+        explicit.extend(from_environment);
+        explicit.extend(from_flags);
 
         let mut config = Config { file, ..Config::default() };
-        config.set_memory(memory::part_of(1));
+        config.set_memory(memory::default_per_node(1));
         // Apply in table order, not source order: some settings derive from earlier ones, such as `peer-port`
         // from `port`.
         for setting in SETTINGS {
-            if let Some((origin, value)) = given.remove(setting.name) {
+            if let Some((origin, value)) = explicit.remove(setting.name) {
                 apply(&mut config, setting, &value, origin)?;
             }
         }
@@ -79,7 +79,7 @@ pub(super) fn apply(
     config: &mut Config,
     setting: &Setting,
     value: &str,
-    origin: Origin,
+    origin: SettingSource,
 ) -> Result<(), ConfigError> {
     (setting.write)(config, value).ok_or_else(|| ConfigError::BadValue {
         origin,
@@ -88,25 +88,33 @@ pub(super) fn apply(
     })
 }
 
-fn insert(given: &mut Given, name: &str, origin: Origin, value: String) -> Result<(), ConfigError> {
+fn insert(
+    explicit: &mut ExplicitValues,
+    name: &str,
+    origin: SettingSource,
+    value: String,
+) -> Result<(), ConfigError> {
     let Some(setting) = find(name) else {
         return Err(ConfigError::Unknown { closest: closest(name), origin });
     };
-    given.insert(setting.name, (origin, value));
+    explicit.insert(setting.name, (origin, value));
     Ok(())
 }
 
 /// The setting name most similar to `name`, if any is close enough.
 pub(super) fn closest(name: &str) -> Option<&'static str> {
     let names = SETTINGS.iter().map(|setting| (strsim::jaro_winkler(setting.name, name), setting.name));
-    names.filter(|(likeness, _)| *likeness > 0.85).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
+    names
+        .filter(|(similarity, _)| *similarity > 0.85)
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .map(|(_, name)| name)
 }
 
-fn read_file(path: &Path) -> Result<Given, ConfigError> {
+fn read_file(path: &Path) -> Result<ExplicitValues, ConfigError> {
     let document = read_document(path)?;
-    let mut given = Given::new();
+    let mut explicit = ExplicitValues::new();
     for (key, item) in document.iter() {
-        let origin = Origin::file(path, key);
+        let origin = SettingSource::file(path, key);
         let Some(setting) = find(key).filter(|setting| setting.name == key) else {
             return Err(ConfigError::Unknown { closest: closest(key), origin });
         };
@@ -115,9 +123,9 @@ fn read_file(path: &Path) -> Result<Given, ConfigError> {
             value: if setting.is_secret() { "<hidden>".into() } else { item.to_string().trim().into() },
             expected: setting.expected,
         })?;
-        given.insert(setting.name, (origin, value));
+        explicit.insert(setting.name, (origin, value));
     }
-    Ok(given)
+    Ok(explicit)
 }
 
 /// Reads and parses the TOML file at `path`.
@@ -141,9 +149,9 @@ fn text_of(value: &Value) -> Option<String> {
         Value::Integer(number) => Some(number.value().to_string()),
         Value::Boolean(flag) => Some(if *flag.value() { "yes" } else { "no" }.into()),
         Value::Array(values) => {
-            let words: Option<Vec<String>> =
+            let items: Option<Vec<String>> =
                 values.iter().map(|value| value.as_str().map(str::to_string)).collect();
-            Some(words?.join(","))
+            Some(items?.join(","))
         }
         _ => None,
     }
@@ -158,10 +166,10 @@ mod tests {
     use super::*;
 
     fn load(flags: &[(&str, &str)], variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
-        let own = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
+        let to_owned = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
             pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect()
         };
-        Config::load(own(flags), own(variables))
+        Config::load(to_owned(flags), to_owned(variables))
     }
 
     fn file(text: &str) -> tempfile::NamedTempFile {
@@ -171,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flag_wins_over_a_variable_over_the_file_over_the_default() {
+    fn precedence_is_flag_then_variable_then_file_then_default() {
         let file = file("port = 1\nmaxclients = 1\ndatabases = 1\n");
         let path = file.path().to_str().unwrap();
         let config = load(
@@ -185,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_takes_the_natural_kinds_of_toml() {
+    fn the_file_accepts_native_toml_types() {
         let file = file(concat!(
             "# a comment\nseeds = [\"a:1\", \"b:2\"]\nprotected-mode = false\nmemtable-size = \"32mb\"\n",
             "read-consistency = \"ONE\"\nslowlog-log-slower-than = -1\ncluster-secret = 's'\n"
@@ -198,54 +206,54 @@ mod tests {
         assert_eq!(config.slowlog_log_slower_than_micros, -1);
     }
 
-    fn refusal(flags: &[(&str, &str)], variables: &[(&str, &str)]) -> String {
+    fn load_error(flags: &[(&str, &str)], variables: &[(&str, &str)]) -> String {
         load(flags, variables).unwrap_err().to_string()
     }
 
     #[test]
-    fn unknown_names_are_refused_with_their_place() {
+    fn an_unknown_setting_is_rejected_with_its_source() {
         assert_eq!(
-            refusal(&[("prt", "1")], &[]),
+            load_error(&[("prt", "1")], &[]),
             "unknown setting: --prt on the command line (did you mean port?)"
         );
-        let text = refusal(&[], &[("GYRE_MAX_CLIENTS", "1")]);
+        let text = load_error(&[], &[("GYRE_MAX_CLIENTS", "1")]);
         assert_eq!(text, "unknown setting: GYRE_MAX_CLIENTS in the environment (did you mean maxclients?)");
         let file = file("colour = 1\n");
         let path = file.path().to_str().unwrap();
-        assert_eq!(refusal(&[("config", path)], &[]), format!("unknown setting: colour in {path}"));
+        assert_eq!(load_error(&[("config", path)], &[]), format!("unknown setting: colour in {path}"));
     }
 
     #[test]
-    fn bad_values_are_refused_with_their_place_and_what_they_should_be() {
-        let text = refusal(&[("port", "many")], &[]);
+    fn a_bad_value_is_rejected_with_its_source_and_the_expected_format() {
+        let text = load_error(&[("port", "many")], &[]);
         assert_eq!(text, "bad value for --port on the command line: 'many'; it must be a port, 0 to 65535");
-        let text = refusal(&[], &[("GYRE_APPENDFSYNC", "hourly")]);
+        let text = load_error(&[], &[("GYRE_APPENDFSYNC", "hourly")]);
         assert!(text.contains("GYRE_APPENDFSYNC in the environment: 'hourly'"), "{text}");
-        for (line, shown) in [
+        for (line, expected) in [
             ("port = 1.5", "port in"),
             ("[port]\nx = 1", "port in"),
             ("seeds = [1]", "seeds in"),
             ("port = \"\"", "port in"),
         ] {
             let file = file(line);
-            let text = refusal(&[("config", file.path().to_str().unwrap())], &[]);
-            assert!(text.starts_with(&format!("bad value for {shown}")), "{text}");
+            let text = load_error(&[("config", file.path().to_str().unwrap())], &[]);
+            assert!(text.starts_with(&format!("bad value for {expected}")), "{text}");
         }
         let file = file("requirepass = 1.5");
-        let text = refusal(&[("config", file.path().to_str().unwrap())], &[]);
+        let text = load_error(&[("config", file.path().to_str().unwrap())], &[]);
         assert!(text.contains("<hidden>") && !text.contains("1.5"), "{text}");
     }
 
     #[test]
-    fn a_missing_or_broken_file_is_refused_by_name() {
-        assert!(refusal(&[("config", "/nonexistent/g.toml")], &[]).contains("/nonexistent/g.toml"));
+    fn a_missing_or_malformed_file_is_rejected_with_its_location() {
+        assert!(load_error(&[("config", "/nonexistent/g.toml")], &[]).contains("/nonexistent/g.toml"));
         let file = file("port = \n");
-        let text = refusal(&[("config", file.path().to_str().unwrap())], &[]);
+        let text = load_error(&[("config", file.path().to_str().unwrap())], &[]);
         assert!(text.contains("not valid TOML") && text.contains("line 1"), "{text}");
     }
 
     #[test]
-    fn memory_scales_all_caches_but_those_that_are_given() {
+    fn memory_scales_all_caches_that_are_not_set_explicitly() {
         let sizes = |flags: &[(&str, &str)]| {
             let config = load(flags, &[]).unwrap();
             (config.memtable_size, config.block_cache_size, config.row_cache_size)
@@ -255,13 +263,13 @@ mod tests {
         assert_eq!(double.0, 2 * memtable);
         assert!(double.1.abs_diff(2 * block_cache) + double.2.abs_diff(2 * row_cache) < 1 << 10);
         // An explicit size wins regardless of flag order.
-        let given = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
-        assert_eq!(given, (memtable, block_cache, 7 << 20));
-        assert_eq!(load(&[], &[]).unwrap().memory, memory::part_of(1));
+        let explicit = sizes(&[("row-cache-size", "7mb"), ("memory", "512mb")]);
+        assert_eq!(explicit, (memtable, block_cache, 7 << 20));
+        assert_eq!(load(&[], &[]).unwrap().memory, memory::default_per_node(1));
     }
 
     #[test]
-    fn workers_default_to_the_cores() {
+    fn the_worker_count_defaults_to_at_least_one() {
         assert!(load(&[], &[]).unwrap().workers >= 1);
         assert_eq!(load(&[("workers", "3")], &[]).unwrap().workers, 3);
     }

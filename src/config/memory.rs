@@ -8,74 +8,74 @@ use super::Config;
 /// Minimum value of the `memory` setting, in bytes.
 pub const MEMORY_MIN: usize = 32 << 20;
 /// Fixed overhead of a node in addition to caches and memtables, in bytes.
-const RESERVE: usize = 128 << 20;
+const RESERVE_BYTES: usize = 128 << 20;
 /// By default, `memory` is what remains after the reserve, divided by this. The other half is left for
 /// transient allocations (clients, messages, flushes, compactions), allocator overhead and the OS page cache.
-const PART_TAKEN: usize = 2;
+const DEFAULT_MEMORY_DIVISOR: usize = 2;
 /// Assumed physical memory if the OS does not report it, in bytes.
-const MACHINE_UNKNOWN: usize = 2 << 30;
+const ASSUMED_MACHINE_BYTES: usize = 2 << 30;
 /// A memtable's size is `memory` divided by this. Up to three memtables can be full at a time.
-const MEMTABLE_PART: usize = 16;
+const MEMTABLE_DIVISOR: usize = 16;
 const MEMTABLES: usize = 3;
 /// Larger memtables do not speed up writes, and slow down crash recovery.
 const MEMTABLE_MAX: usize = 64 << 20;
 /// Tracking which keys exist takes additional memory: the row cache size divided by this.
-const KEYS_PART: usize = 32;
+const KEY_FILTER_DIVISOR: usize = 32;
 /// Access tracking for eviction takes 8 bytes per 128-byte key.
-const USAGE_PART: usize = 16;
+const ACCESS_TRACKING_DIVISOR: usize = 16;
 /// Requests in progress may hold this fraction of `memory`, in addition to it.
-const REQUESTS_PART: usize = 4;
+const REQUEST_BUDGET_DIVISOR: usize = 4;
 /// Minimum request budget: one value of the default `proto-max-bulk-len`, plus headroom.
 const REQUESTS_BYTES_MIN: usize = 640 << 20;
 
 /// Memory available to this process, in bytes: the smaller of physical memory and the tightest limit of an
 /// enclosing cgroup (a container or systemd unit).
 pub fn available() -> usize {
-    available_by(&|path| fs::read_to_string(path).ok())
+    available_from(&|path| fs::read_to_string(path).ok())
 }
 
 /// The default `memory`, in bytes, for each of `nodes` nodes that share this machine.
-pub fn part_of(nodes: usize) -> usize {
+pub fn default_per_node(nodes: usize) -> usize {
     let nodes = nodes.max(1);
-    (available().saturating_sub(RESERVE * nodes) / PART_TAKEN / nodes).max(MEMORY_MIN)
+    (available().saturating_sub(RESERVE_BYTES * nodes) / DEFAULT_MEMORY_DIVISOR / nodes).max(MEMORY_MIN)
 }
 
 impl Config {
     /// Sets `memory` and the memtable and cache sizes derived from it.
     pub(super) fn set_memory(&mut self, memory: usize) {
         self.memory = memory;
-        self.memtable_size = (memory / MEMTABLE_PART).min(MEMTABLE_MAX);
+        self.memtable_size = (memory / MEMTABLE_DIVISOR).min(MEMTABLE_MAX);
         let caches = memory - MEMTABLES * self.memtable_size;
         self.block_cache_size = caches / 3;
-        self.row_cache_size = caches / 3 * 2 / (1 + KEYS_PART) * KEYS_PART;
+        self.row_cache_size = caches / 3 * 2 / (1 + KEY_FILTER_DIVISOR) * KEY_FILTER_DIVISOR;
     }
 
     /// Bytes allowed for tracking key accesses, if the eviction policy needs that. Not included in `memory`.
-    pub fn usage_size(&self) -> usize {
-        (self.max_data.min(self.memory) / USAGE_PART).max(1 << 20)
+    pub fn access_tracking_bytes(&self) -> usize {
+        (self.max_data.min(self.memory) / ACCESS_TRACKING_DIVISOR).max(1 << 20)
     }
 
     /// The memory that scripts, transactions, large replies and HTTP uploads in progress may hold together, in bytes.
     pub fn request_bytes_max(&self) -> usize {
         let longest_value = self.proto_max_bulk_len.saturating_add(self.proto_max_bulk_len / 4);
-        (self.memory / REQUESTS_PART).max(REQUESTS_BYTES_MIN).max(longest_value)
+        (self.memory / REQUEST_BUDGET_DIVISOR).max(REQUESTS_BYTES_MIN).max(longest_value)
     }
 
     /// Total size limit of caches and memtables, in bytes. Equals `memory` unless one of the sizes was set
     /// explicitly. Includes the row cache's existence information for uncached keys.
-    pub fn memory_taken(&self) -> usize {
+    pub fn total_cache_bytes(&self) -> usize {
         [
             MEMTABLES * self.memtable_size,
             self.block_cache_size,
             self.row_cache_size,
-            self.row_cache_size / KEYS_PART,
+            self.row_cache_size / KEY_FILTER_DIVISOR,
         ]
         .into_iter()
         .fold(0, usize::saturating_add)
     }
 }
 
-fn available_by(read: &dyn Fn(&Path) -> Option<String>) -> usize {
+fn available_from(read: &dyn Fn(&Path) -> Option<String>) -> usize {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         total.split_whitespace().next()?.parse::<usize>().ok()?.checked_mul(1024)
@@ -83,7 +83,7 @@ fn available_by(read: &dyn Fn(&Path) -> Option<String>) -> usize {
     let limits = limit_files(&read(Path::new("/proc/self/cgroup")).unwrap_or_default());
     // A cgroup without a limit reports "max", or a number larger than any machine's memory.
     let limits = limits.iter().filter_map(|file| read(file)?.trim().parse().ok());
-    limits.chain([machine.unwrap_or(MACHINE_UNKNOWN)]).min().unwrap_or(MACHINE_UNKNOWN)
+    limits.chain([machine.unwrap_or(ASSUMED_MACHINE_BYTES)]).min().unwrap_or(ASSUMED_MACHINE_BYTES)
 }
 
 /// Paths of the memory limit files of the cgroups named in `groups` (the contents of `/proc/self/cgroup`) and
@@ -101,8 +101,8 @@ fn limit_files(groups: &str) -> Vec<PathBuf> {
         } else {
             continue;
         };
-        for around in Path::new(group.trim_start_matches('/')).ancestors() {
-            files.extend(names.iter().map(|name| Path::new(root).join(around).join(name)));
+        for ancestor in Path::new(group.trim_start_matches('/')).ancestors() {
+            files.extend(names.iter().map(|name| Path::new(root).join(ancestor).join(name)));
         }
     }
     files
@@ -116,17 +116,17 @@ mod tests {
     const MACHINE_BYTES: usize = 62 << 30;
 
     fn available_with(files: &[(&str, &str)]) -> usize {
-        available_by(&|path| {
+        available_from(&|path| {
             files.iter().find(|(name, _)| Path::new(name) == path).map(|(_, text)| text.to_string())
         })
     }
 
     #[test]
-    fn the_tightest_limit_around_the_process_counts() {
+    fn the_tightest_enclosing_cgroup_limit_applies() {
         let unlimited = "9223372036854771712\n";
-        for (what, files, expected) in [
+        for (case, files, expected) in [
             ("no cgroup", vec![MACHINE], MACHINE_BYTES),
-            ("no information from the OS", vec![], MACHINE_UNKNOWN),
+            ("no information from the OS", vec![], ASSUMED_MACHINE_BYTES),
             (
                 "a container, cgroup v2",
                 vec![
@@ -168,23 +168,23 @@ mod tests {
                 MACHINE_BYTES,
             ),
         ] {
-            assert_eq!(available_with(&files), expected, "{what}");
+            assert_eq!(available_with(&files), expected, "{case}");
         }
     }
 
     #[test]
-    fn the_parts_fill_memory_and_no_more() {
+    fn the_derived_sizes_add_up_to_memory() {
         for memory in [MEMORY_MIN, 256 << 20, 1 << 30, 32 << 30, 1 << 40] {
             let mut config = Config::default();
             config.set_memory(memory);
-            let taken = config.memory_taken();
-            assert!(taken <= memory && taken > memory - (1 << 20), "{memory}: {taken}");
+            let total = config.total_cache_bytes();
+            assert!(total <= memory && total > memory - (1 << 20), "{memory}: {total}");
         }
     }
 
     #[test]
-    fn nodes_of_one_machine_share_it() {
-        assert!(part_of(1) <= available() / 2 || part_of(1) == MEMORY_MIN);
-        assert!(3 * part_of(3) <= part_of(1).max(3 * MEMORY_MIN));
+    fn nodes_on_one_machine_share_its_memory() {
+        assert!(default_per_node(1) <= available() / 2 || default_per_node(1) == MEMORY_MIN);
+        assert!(3 * default_per_node(3) <= default_per_node(1).max(3 * MEMORY_MIN));
     }
 }

@@ -23,24 +23,24 @@ pub mod view;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use gyre_cluster::evict::Policy;
+use gyre_cluster::evict::EvictionPolicy;
 use gyre_cluster::hints::REPLAY_RATE_DEFAULT;
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::Levels;
 use gyre_cluster::node::NodeId;
-use gyre_cluster::purge::GRACE_DEFAULT;
 use gyre_cluster::repair::{INTERVAL_DEFAULT, RATE_DEFAULT};
 use gyre_cluster::sweep::SWEEP_INTERVAL_DEFAULT;
+use gyre_cluster::tombstone_gc::GRACE_DEFAULT;
 use gyre_cluster::topology::Endpoint;
 use gyre_cluster::tracking::STALENESS_DEFAULT;
-use gyre_cluster::transition::{FILL_RATE_DEFAULT, REPLACE_AFTER_DEFAULT};
+use gyre_cluster::transition::{REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT};
 use gyre_storage::FsyncPolicy;
 
 pub use addresses::Addresses;
 pub use error::ConfigError;
 pub use events::KeyEvents;
 pub use rules::{peer_bind, protected_mode_denies};
-pub use value::{ClientCertificates, ClientMode, LogFormat, LogLevel, OutputLimit, OutputLimits, Secret};
+pub use value::{ClientMode, LogFormat, LogLevel, OutputLimit, OutputLimits, SecretString, TlsClientAuth};
 
 /// Offset of the default `peer-port` from the client port.
 pub const PEER_PORT_OFFSET: u16 = 10_000;
@@ -84,11 +84,11 @@ pub struct Config {
     /// Nodes with different cluster names never join the same cluster.
     pub cluster_name: String,
     /// The shared secret with which peers authenticate each other; empty when unset.
-    pub cluster_secret: Secret,
+    pub cluster_secret: SecretString,
     /// A second secret that is accepted from peers during secret rotation; empty when unset.
-    pub cluster_secret_also: Secret,
+    pub cluster_secret_secondary: SecretString,
     /// The clients' password; empty when unset.
-    pub requirepass: Secret,
+    pub requirepass: SecretString,
     /// Accept only loopback clients while no password is set.
     pub protected_mode: bool,
     /// This node's PEM certificate chain, leaf first. Empty when unset, as are the next two paths.
@@ -98,7 +98,7 @@ pub struct Config {
     /// The trusted CA certificates.
     pub tls_ca_cert_file: PathBuf,
     /// Whether TLS clients must present a certificate.
-    pub tls_auth_clients: ClientCertificates,
+    pub tls_auth_clients: TlsClientAuth,
     /// Whether peer connections use mutual TLS.
     pub tls_cluster: bool,
     /// The CA certificates trusted for peer connections, if different from those for clients; empty when
@@ -125,7 +125,7 @@ pub struct Config {
     /// Limit on the total size of keys and values; 0 = no limit.
     pub max_data: usize,
     /// The eviction policy that applies at `max_data`.
-    pub maxmemory_policy: Policy,
+    pub maxmemory_policy: EvictionPolicy,
     /// Maximum length of a request argument, and of a string that a command produces.
     pub proto_max_bulk_len: usize,
     /// Limit on the request bytes buffered for a client that is not reading its replies.
@@ -165,7 +165,7 @@ pub struct Config {
     /// Rate limit of anti-entropy, in records per second sent and received by this node.
     pub repair_rate: u32,
     /// Rate limit of streaming during ring transitions, in records per second sent and received by this node.
-    pub fill_rate: u32,
+    pub streaming_rate: u32,
     /// Seconds of downtime after which the other nodes replace a node; 0 = never.
     pub replace_after_seconds: u64,
     /// The phi accrual failure detector's threshold, above which a peer is considered down.
@@ -191,7 +191,7 @@ pub struct Config {
     /// Number of virtual nodes (ring tokens) of this node.
     pub vnodes: usize,
     /// How long the set of new nodes must be stable before they bootstrap a cluster.
-    pub forming_settle_ms: u64,
+    pub bootstrap_settle_ms: u64,
     /// Commands slower than this many microseconds enter SLOWLOG; 0 = all, negative = none.
     pub slowlog_log_slower_than_micros: i64,
     /// Maximum number of SLOWLOG entries.
@@ -201,7 +201,7 @@ pub struct Config {
     /// Events at least this slow are recorded for LATENCY; 0 = disabled.
     pub latency_monitor_threshold_ms: u64,
     /// Number of client connections that the open file limit allows, determined at startup.
-    pub clients_possible: usize,
+    pub maxclients_limit: usize,
     /// The file given by `--config`, which CONFIG REWRITE writes.
     pub file: Option<PathBuf>,
     /// Settings changed by CONFIG SET since startup.
@@ -210,7 +210,7 @@ pub struct Config {
 
 /// The value of `memory` in `Config::default()`. [`Config::load`] replaces it with one based on the available
 /// memory.
-const MEMORY_UNASKED: usize = 1 << 30;
+const PLACEHOLDER_MEMORY: usize = 1 << 30;
 
 impl Default for Config {
     fn default() -> Self {
@@ -231,14 +231,14 @@ impl Default for Config {
             announce_peer_host: None,
             announce_peer_port: None,
             cluster_name: "gyre".into(),
-            cluster_secret: Secret::default(),
-            cluster_secret_also: Secret::default(),
-            requirepass: Secret::default(),
+            cluster_secret: SecretString::default(),
+            cluster_secret_secondary: SecretString::default(),
+            requirepass: SecretString::default(),
             protected_mode: true,
             tls_cert_file: PathBuf::new(),
             tls_key_file: PathBuf::new(),
             tls_ca_cert_file: PathBuf::new(),
-            tls_auth_clients: ClientCertificates::Yes,
+            tls_auth_clients: TlsClientAuth::Yes,
             tls_cluster: false,
             tls_cluster_ca_cert_file: PathBuf::new(),
             maxclients: 10_000,
@@ -251,7 +251,7 @@ impl Default for Config {
             row_cache_size: 0,
             disk_reserve: 0,
             max_data: 0,
-            maxmemory_policy: Policy::NoEviction,
+            maxmemory_policy: EvictionPolicy::NoEviction,
             proto_max_bulk_len: 512 << 20,
             client_query_buffer_limit: 1 << 30,
             client_output_buffer_limit: OutputLimits::default(),
@@ -265,7 +265,7 @@ impl Default for Config {
             hint_replay_rate: REPLAY_RATE_DEFAULT,
             repair_interval_seconds: INTERVAL_DEFAULT.as_secs(),
             repair_rate: RATE_DEFAULT,
-            fill_rate: FILL_RATE_DEFAULT,
+            streaming_rate: STREAMING_RATE_DEFAULT,
             replace_after_seconds: REPLACE_AFTER_DEFAULT.as_secs(),
             ttl_sweep_interval_seconds: SWEEP_INTERVAL_DEFAULT.as_secs(),
             tracking_staleness_ms: u64::try_from(STALENESS_DEFAULT.as_millis()).unwrap_or(u64::MAX),
@@ -284,16 +284,16 @@ impl Default for Config {
             stall_timeout_ms: 800,
             script_timeout_ms: 60_000,
             vnodes: 150,
-            forming_settle_ms: 500,
+            bootstrap_settle_ms: 500,
             slowlog_log_slower_than_micros: 10_000,
             slowlog_max_len: 128,
             acllog_max_len: 128,
             latency_monitor_threshold_ms: 0,
-            clients_possible: usize::MAX,
+            maxclients_limit: usize::MAX,
             file: None,
             changed: BTreeSet::new(),
         };
-        config.set_memory(MEMORY_UNASKED);
+        config.set_memory(PLACEHOLDER_MEMORY);
         config
     }
 }
@@ -302,9 +302,13 @@ impl Config {
     /// The effective `tombstone-grace`. The default is shorter for a cache, which evicts keys as fast as they
     /// are written and cannot keep those tombstones for days.
     pub fn tombstone_grace_seconds(&self) -> u64 {
-        const OF_A_CACHE: u64 = 3_600;
-        let is_cache = self.max_data > 0 && matches!(self.maxmemory_policy, Policy::AllKeys(_));
-        self.tombstone_grace_seconds.unwrap_or(if is_cache { OF_A_CACHE } else { GRACE_DEFAULT.as_secs() })
+        const CACHE_GRACE_SECONDS: u64 = 3_600;
+        let is_cache = self.max_data > 0 && matches!(self.maxmemory_policy, EvictionPolicy::AllKeys(_));
+        self.tombstone_grace_seconds.unwrap_or(if is_cache {
+            CACHE_GRACE_SECONDS
+        } else {
+            GRACE_DEFAULT.as_secs()
+        })
     }
 
     /// The port from which the default peer and HTTP ports derive: `port`, or `tls-port` if `port` is 0.
@@ -319,14 +323,14 @@ impl Config {
 
     /// Whether peers must authenticate as nodes, with the cluster secret or with a certificate from the
     /// dedicated CA.
-    pub fn are_peers_proven(&self) -> bool {
+    pub fn has_peer_authentication(&self) -> bool {
         !self.cluster_secret.is_empty() || self.tls_cluster && self.has_cluster_ca()
     }
 
     /// The secret that both ends of a peer connection must know. Falls back to `requirepass` if peers have no
     /// other authentication, because a peer can read and write all data.
-    pub fn peer_secret(&self) -> &Secret {
-        if self.are_peers_proven() { &self.cluster_secret } else { &self.requirepass }
+    pub fn peer_secret(&self) -> &SecretString {
+        if self.has_peer_authentication() { &self.cluster_secret } else { &self.requirepass }
     }
 
     /// Whether TLS is enabled on any port.

@@ -22,7 +22,7 @@ fn rows() -> String {
 }
 
 #[test]
-fn the_document_has_the_table_of_settings() {
+fn the_documentation_matches_the_settings_table() {
     let rows = rows();
     assert!(DOCUMENT.contains(&rows), "docs/configuration.md should have these rows:\n{rows}");
 }

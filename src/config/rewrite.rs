@@ -30,20 +30,20 @@ impl Config {
     fn write_into(&self, document: &mut DocumentMut) {
         for setting in SETTINGS {
             let text = (setting.read)(self);
-            let present = document.get(setting.name);
-            if present.is_some_and(|item| self.says(setting, item, &text)) {
+            let existing = document.get(setting.name);
+            if existing.is_some_and(|item| self.has_value(setting, item, &text)) {
                 continue;
             }
             let changed = self.changed.contains(setting.name);
             let differs = !setting.is_secret() && !self.is_default(setting);
-            if present.is_some() || changed || differs {
+            if existing.is_some() || changed || differs {
                 document[setting.name] = toml_item(setting, &text);
             }
         }
     }
 
     /// Whether the file's `item` already parses to the value `text`, perhaps in another notation (`64mb`).
-    fn says(&self, setting: &Setting, item: &Item, text: &str) -> bool {
+    fn has_value(&self, setting: &Setting, item: &Item, text: &str) -> bool {
         let mut parsed = Config::default();
         let written = item_text(item).and_then(|item| (setting.write)(&mut parsed, &item));
         written.is_some() && (setting.read)(&parsed) == text
@@ -52,19 +52,19 @@ impl Config {
     /// Whether the setting has its default value. Some defaults derive from other settings or from the
     /// machine, and writing them to the file would pin them.
     fn is_default(&self, setting: &Setting) -> bool {
-        let is_as_in = |other: &Config| (setting.read)(self) == (setting.read)(other);
+        let is_same_as = |other: &Config| (setting.read)(self) == (setting.read)(other);
         match setting.name {
             "peer-port" => Some(self.peer_port) == self.port.checked_add(super::PEER_PORT_OFFSET),
             "http-port" => self.http_port.is_none(),
-            "memory" => self.memory == memory::part_of(1),
+            "memory" => self.memory == memory::default_per_node(1),
             "memtable-size" | "block-cache-size" | "row-cache-size" => {
-                let mut parts = Config::default();
-                parts.set_memory(self.memory);
-                is_as_in(&parts)
+                let mut derived = Config::default();
+                derived.set_memory(self.memory);
+                is_same_as(&derived)
             }
             "workers" => self.workers == super::load::workers_default(),
             "tombstone-grace" => self.tombstone_grace_seconds.is_none(),
-            _ => is_as_in(&Config::default()),
+            _ => is_same_as(&Config::default()),
         }
     }
 }
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_keeps_comments_and_adds_what_changed() {
+    fn a_rewrite_keeps_comments_and_adds_changed_settings() {
         let (dir, mut config) =
             loaded("# ours\nmemtable-size = \"32mb\" # small\nmaxclients = 10\n", &[("databases", "4")]);
         config.set("maxclients", "20").unwrap();
@@ -132,13 +132,14 @@ mod tests {
         );
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left behind");
-        let again = Config::load([("config".to_string(), path.to_str().unwrap().to_string())], []).unwrap();
-        assert_eq!((again.maxclients, again.databases, again.memtable_size), (20, 4, 32 << 20));
-        assert_eq!(again.requirepass.expose(), "12345");
+        let reloaded =
+            Config::load([("config".to_string(), path.to_str().unwrap().to_string())], []).unwrap();
+        assert_eq!((reloaded.maxclients, reloaded.databases, reloaded.memtable_size), (20, 4, 32 << 20));
+        assert_eq!(reloaded.requirepass.expose(), "12345");
     }
 
     #[test]
-    fn what_follows_from_memory_is_not_written() {
+    fn sizes_derived_from_memory_are_not_written() {
         let (dir, config) = loaded("", &[("memory", "1001mb"), ("block-cache-size", "5mb")]);
         config.rewrite().unwrap();
         let text = fs::read_to_string(dir.path().join("gyre.toml")).unwrap();
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewrite_without_a_file_is_refused_as_in_redis() {
+    fn a_rewrite_without_a_file_fails_as_in_redis() {
         let error = Config::default().rewrite().unwrap_err();
         assert_eq!(error.reply_text(), "ERR The server is running without a config file");
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use super::addresses::is_loopback;
 use super::error::ConfigError;
-use super::{Addresses, ClientCertificates, Config};
+use super::{Addresses, Config, TlsClientAuth};
 
 /// The error that a remote client receives in protected mode, before its connection is closed.
 pub const PROTECTED_MODE_TEXT: &str = "DENIED Gyre is running in protected mode because protected mode is enabled \
@@ -27,9 +27,9 @@ pub fn protected_mode_denies(config: &Config, peer: IpAddr) -> bool {
 /// The effective addresses of the peer port: `peer-bind`, or else `bind`. Restricted to loopback unless peers
 /// are authenticated, because the peer port gives read and write access to all data.
 pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
-    let wanted = config.peer_bind.as_ref().unwrap_or(&config.bind);
+    let configured = config.peer_bind.as_ref().unwrap_or(&config.bind);
     match &config.peer_bind {
-        _ if config.are_peers_proven() || wanted.are_loopback() => Ok(wanted.clone()),
+        _ if config.has_peer_authentication() || configured.are_loopback() => Ok(configured.clone()),
         None => Ok(IpAddr::from(Ipv4Addr::LOCALHOST).into()),
         Some(addresses) => Err(ConfigError::Contradiction(format!(
             "peer-bind {addresses} needs a cluster-secret: without one, the peer port is bound to loopback only, because it gives read \
@@ -41,11 +41,13 @@ pub fn peer_bind(config: &Config) -> Result<Addresses, ConfigError> {
 /// Validates the constraints that involve more than one setting.
 pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
     peer_bind(config)?;
-    if config.maxclients > config.clients_possible {
-        return Err(ConfigError::TooManyClients { possible: config.clients_possible });
+    if config.maxclients > config.maxclients_limit {
+        return Err(ConfigError::TooManyClients { possible: config.maxclients_limit });
     }
     if config.client_port() == 0 {
-        return Err(ConfigError::Contradiction("port is 0, so there is no client port; set port or tls-port".into()));
+        return Err(ConfigError::Contradiction(
+            "port is 0, so there is no client port; set port or tls-port".into(),
+        ));
     }
     if config.peer_port == 0 {
         return Err(ConfigError::Contradiction(format!(
@@ -66,7 +68,7 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
             return Err(ConfigError::Contradiction(format!("{name} and {other} are both {port}")));
         }
     }
-    if !config.are_peers_proven() {
+    if !config.has_peer_authentication() {
         let remote = config
             .seeds
             .iter()
@@ -90,8 +92,8 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
         let text = "tls-cluster-ca-cert-file must differ from tls-ca-cert-file, or any client could authenticate as a node";
         return Err(ConfigError::Contradiction(text.into()));
     }
-    let asks_clients = (config.tls_port != 0 || config.tls_http_port != 0)
-        && config.tls_auth_clients != ClientCertificates::No;
+    let verifies_clients =
+        (config.tls_port != 0 || config.tls_http_port != 0) && config.tls_auth_clients != TlsClientAuth::No;
     let needed = [
         (config.uses_tls(), "tls-cert-file", &config.tls_cert_file, ""),
         (config.uses_tls(), "tls-key-file", &config.tls_key_file, ""),
@@ -101,10 +103,10 @@ fn check_tls(config: &Config) -> Result<(), ConfigError> {
             &config.tls_ca_cert_file,
             ", because tls-cluster is enabled",
         ),
-        (asks_clients, "tls-ca-cert-file", &config.tls_ca_cert_file, ", or tls-auth-clients no"),
+        (verifies_clients, "tls-ca-cert-file", &config.tls_ca_cert_file, ", or tls-auth-clients no"),
     ];
     match needed.iter().find(|(is_needed, _, path, _)| *is_needed && path.as_os_str().is_empty()) {
-        Some((_, name, _, why)) => Err(ConfigError::Contradiction(format!("TLS needs {name}{why}"))),
+        Some((_, name, _, hint)) => Err(ConfigError::Contradiction(format!("TLS needs {name}{hint}"))),
         None => Ok(()),
     }
 }
@@ -114,22 +116,22 @@ mod tests {
     use gyre_cluster::topology::Endpoint;
 
     use super::*;
-    use crate::config::Secret;
+    use crate::config::SecretString;
 
-    const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
+    const REMOTE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
 
     #[test]
-    fn protected_mode_turns_away_only_strangers_without_a_password() {
+    fn protected_mode_rejects_remote_clients_only_while_no_password_is_set() {
         let mut config = Config::default();
-        assert!(protected_mode_denies(&config, ELSEWHERE));
+        assert!(protected_mode_denies(&config, REMOTE_IP));
         assert!(protected_mode_denies(&config, "::ffff:10.0.0.1".parse().unwrap()));
         for local in ["127.0.0.1", "127.1.2.3", "::1", "::ffff:127.0.0.1"] {
             assert!(!protected_mode_denies(&config, local.parse().unwrap()), "{local}");
         }
-        config.requirepass = Secret::new("p");
-        assert!(!protected_mode_denies(&config, ELSEWHERE));
+        config.requirepass = SecretString::new("p");
+        assert!(!protected_mode_denies(&config, REMOTE_IP));
         let config = Config { protected_mode: false, ..Config::default() };
-        assert!(!protected_mode_denies(&config, ELSEWHERE));
+        assert!(!protected_mode_denies(&config, REMOTE_IP));
     }
 
     #[test]
@@ -138,31 +140,31 @@ mod tests {
         assert!(peer_bind(&config).unwrap().are_loopback());
         config.bind = Addresses::parse("127.0.0.2 ::1").unwrap();
         assert_eq!(peer_bind(&config).unwrap(), config.bind);
-        config.peer_bind = Some(ELSEWHERE.into());
+        config.peer_bind = Some(REMOTE_IP.into());
         let text = peer_bind(&config).unwrap_err().to_string();
         assert!(text.contains("peer-bind 10.0.0.1") && text.contains("cluster-secret"), "{text}");
     }
 
     #[test]
-    fn with_a_secret_the_peer_port_is_bound_where_asked() {
-        let mut config = Config { cluster_secret: Secret::new("s"), ..Config::default() };
+    fn with_a_secret_the_peer_port_is_bound_as_configured() {
+        let mut config = Config { cluster_secret: SecretString::new("s"), ..Config::default() };
         assert_eq!(peer_bind(&config).unwrap(), config.bind);
-        config.peer_bind = Some(ELSEWHERE.into());
-        assert_eq!(peer_bind(&config).unwrap(), ELSEWHERE.into());
+        config.peer_bind = Some(REMOTE_IP.into());
+        assert_eq!(peer_bind(&config).unwrap(), REMOTE_IP.into());
     }
 
     #[test]
-    fn seeds_elsewhere_need_a_secret() {
+    fn remote_seeds_need_a_secret() {
         let seeds = vec![Endpoint::new("10.0.0.2", 16379)];
         let mut config = Config { seeds, ..Config::default() };
         assert!(check(&config).unwrap_err().to_string().contains("10.0.0.2:16379"));
-        config.cluster_secret = Secret::new("s");
+        config.cluster_secret = SecretString::new("s");
         assert!(check(&config).is_ok());
     }
 
     #[test]
-    fn a_ca_for_nodes_alone_takes_the_place_of_the_secret() {
-        let mut config = Config { peer_bind: Some(ELSEWHERE.into()), tls_cluster: true, ..Config::default() };
+    fn a_dedicated_cluster_ca_replaces_the_secret() {
+        let mut config = Config { peer_bind: Some(REMOTE_IP.into()), tls_cluster: true, ..Config::default() };
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
         config.tls_ca_cert_file = "all".into();
         assert!(check(&config).is_err(), "clients have certificates from this CA too");
@@ -175,8 +177,8 @@ mod tests {
     }
 
     #[test]
-    fn clients_need_files() {
-        let config = Config { clients_possible: 512, ..Config::default() };
+    fn maxclients_must_fit_the_open_file_limit() {
+        let config = Config { maxclients_limit: 512, ..Config::default() };
         let text = check(&config).unwrap_err().reply_text();
         assert!(text.contains("'maxclients'") && text.ends_with("try with 512"), "{text}");
     }
@@ -184,18 +186,18 @@ mod tests {
     #[test]
     fn tls_needs_its_files() {
         let mut config = Config { tls_port: 6380, ..Config::default() };
-        let needs = |config: &Config| check(config).err().map(|error| error.to_string());
-        assert_eq!(needs(&config).as_deref(), Some("TLS needs tls-cert-file"));
+        let error_of = |config: &Config| check(config).err().map(|error| error.to_string());
+        assert_eq!(error_of(&config).as_deref(), Some("TLS needs tls-cert-file"));
         (config.tls_cert_file, config.tls_key_file) = ("crt".into(), "key".into());
-        assert!(needs(&config).unwrap().ends_with("or tls-auth-clients no"));
-        config.tls_auth_clients = ClientCertificates::No;
-        assert_eq!(needs(&config), None);
+        assert!(error_of(&config).unwrap().ends_with("or tls-auth-clients no"));
+        config.tls_auth_clients = TlsClientAuth::No;
+        assert_eq!(error_of(&config), None);
         config.tls_cluster = true;
-        assert!(needs(&config).unwrap().starts_with("TLS needs tls-ca-cert-file"));
+        assert!(error_of(&config).unwrap().starts_with("TLS needs tls-ca-cert-file"));
     }
 
     #[test]
-    fn ports_must_differ_and_exist() {
+    fn ports_must_be_distinct_and_in_range() {
         let config = Config { peer_port: 6379, ..Config::default() };
         assert_eq!(check(&config).unwrap_err().to_string(), "port and peer-port are both 6379");
         let config = Config { http_port: Some(16379), ..Config::default() };

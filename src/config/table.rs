@@ -3,15 +3,15 @@
 
 use std::path::{Path, PathBuf};
 
-use gyre_cluster::evict::Policy;
+use gyre_cluster::evict::EvictionPolicy;
 use gyre_cluster::gossip::{INTERVAL_MS_MAX, INTERVAL_MS_MIN};
 use gyre_cluster::level::{Consistency, Quorums};
-use gyre_cluster::modify::STRING_BYTES_MAX;
+use gyre_cluster::rmw::STRING_BYTES_MAX;
 use gyre_cluster::topology::Endpoint;
 use gyre_storage::FsyncPolicy;
 
 use super::memory::MEMORY_MIN;
-use super::value::{ClientCertificates, ClientMode, LogFormat, LogLevel, Secret, endpoint, size, yes_no};
+use super::value::{ClientMode, LogFormat, LogLevel, SecretString, TlsClientAuth, endpoint, size, yes_no};
 use super::{Addresses, Config, KeyEvents, PEER_PORT_OFFSET};
 
 pub struct Setting {
@@ -107,7 +107,7 @@ pub static SETTINGS: &[Setting] = &[
         "Peer addresses of the seed nodes, used to discover the cluster", seeds, show_list, seeds),
     plain!("replication-factor" "N" "a number from 1 to 7" start,
         "Number of replicas of each key, applied at cluster bootstrap; change it later with gyre topology set", replication_factor, show,
-        |text| whole(text, 1, gyre_cluster::level::REPLICAS_MAX)),
+        |text| integer_in_range(text, 1, gyre_cluster::level::REPLICAS_MAX)),
     setting!("node-id" "HEX" "16 hex digits, not all zero, or the 40-digit form that gyre status shows" start,
         "Node ID; if unset, a random one is generated at the first start",
         |config| optional(&config.node_id),
@@ -139,7 +139,7 @@ pub static SETTINGS: &[Setting] = &[
         "Shared secret with which nodes authenticate each other; required for nodes on different machines", cluster_secret, show_secret,
         secret),
     plain!("cluster-secret-secondary" "SECRET" "a string" start,
-        "Additional secret that is accepted from other nodes while cluster-secret is being rotated", cluster_secret_also,
+        "Additional secret that is accepted from other nodes while cluster-secret is being rotated", cluster_secret_secondary,
         show_secret, secret),
     plain!("requirepass" "PASSWORD" "a string" runtime, "Password for clients", requirepass, show_secret, secret),
     plain!("protected-mode" "yes|no" "'yes' or 'no'" runtime, "Accept only loopback clients while no password is set",
@@ -152,7 +152,7 @@ pub static SETTINGS: &[Setting] = &[
         tls_ca_cert_file, show_path, path),
     plain!("tls-auth-clients" "yes|no|optional" "one of the following: 'yes', 'no', 'optional'" runtime,
         "Whether TLS clients must present a certificate", tls_auth_clients,
-        |asked: &ClientCertificates| asked.name().to_string(), ClientCertificates::parse),
+        |mode: &TlsClientAuth| mode.name().to_string(), TlsClientAuth::parse),
     plain!("tls-cluster" "yes|no" "'yes' or 'no'" start,
         "Use mutual TLS between nodes; must be the same on all nodes", tls_cluster,
         show_flag, yes_no),
@@ -160,11 +160,11 @@ pub static SETTINGS: &[Setting] = &[
         "Separate CA for node certificates; between nodes, it replaces tls-ca-cert-file and makes cluster-secret unnecessary",
         tls_cluster_ca_cert_file, show_path, path),
     plain!("maxclients" "N" "between 1 and 1000000 inclusive" runtime, "Maximum number of client connections", maxclients, show,
-        |text| whole(text, 1, 1_000_000)),
+        |text| integer_in_range(text, 1, 1_000_000)),
     plain!("workers" "N" "a number from 0 (automatic) to 1024" start,
-        "Number of worker threads; 0 selects the default", workers, show, |text| whole(text, 0, 1024)),
+        "Number of worker threads; 0 selects the default", workers, show, |text| integer_in_range(text, 0, 1024)),
     plain!("databases" "N" "a number from 1 to 254" start, "Number of logical databases for SELECT", databases, show,
-        |text| whole(text, 1, 254)),
+        |text| integer_in_range(text, 1, 254)),
     plain!("appendfsync" "POLICY" "always, everysec or no" start,
         "When writes are synced to disk: always (before the reply), everysec (within a second) or no (left to the OS)",
         appendfsync, show_fsync, fsync),
@@ -172,11 +172,11 @@ pub static SETTINGS: &[Setting] = &[
     setting!("memory" "SIZE" "a size of at least 32mb, such as 4gb" start,
         "Total memory for caches and memtables; determines the defaults of the next three sizes",
         |config| config.memory.to_string(),
-        |config, text| { config.set_memory(size_from(text, MEMORY_MIN)?); Some(()) }),
+        |config, text| { config.set_memory(size_at_least(text, MEMORY_MIN)?); Some(()) }),
     plain!("memtable-size" "SIZE" "a size of at least 1mb, such as 64mb" start, "Size of one RocksDB memtable",
-        memtable_size, show, |text| size_from(text, 1 << 20)),
+        memtable_size, show, |text| size_at_least(text, 1 << 20)),
     plain!("block-cache-size" "SIZE" "a size of at least 1mb, such as 128mb" start, "Size of RocksDB's block cache",
-        block_cache_size, show, |text| size_from(text, 1 << 20)),
+        block_cache_size, show, |text| size_at_least(text, 1 << 20)),
     plain!("row-cache-size" "SIZE" "a size such as 256mb; 0 turns the cache off" start,
         "Size of the row cache; the filter of existing keys takes an additional 1/32 of this size", row_cache_size, show, size),
     plain!("disk-reserve" "SIZE" "a size such as 2gb; 0 means 10% of the disk, at most 2gb" runtime,
@@ -188,13 +188,13 @@ pub static SETTINGS: &[Setting] = &[
     plain!("maxmemory-policy" "POLICY"
         "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, volatile-random or volatile-ttl"
         runtime, "Eviction policy that applies when max-data is reached; the names are those of Redis", maxmemory_policy,
-        |policy: &Policy| policy.name().into(), Policy::parse),
+        |policy: &EvictionPolicy| policy.name().into(), EvictionPolicy::parse),
     plain!("proto-max-bulk-len" "SIZE" "a size from 1mb to 2gb" runtime,
         "Maximum length of a request argument, and of a string that a command produces", proto_max_bulk_len, show,
-        |text| size_from(text, 1 << 20).filter(|bytes| *bytes as u64 <= STRING_BYTES_MAX)),
+        |text| size_at_least(text, 1 << 20).filter(|bytes| *bytes as u64 <= STRING_BYTES_MAX)),
     plain!("client-query-buffer-limit" "SIZE" "a size of at least 1mb" runtime,
         "Maximum size of the requests buffered for a client that is not reading its replies", client_query_buffer_limit, show,
-        |text| size_from(text, 1 << 20)),
+        |text| size_at_least(text, 1 << 20)),
     setting!("client-output-buffer-limit" "LIMITS" "'<class> <hard size> <soft size> <soft seconds>', where the class is normal or pubsub"
         runtime, "Limits on a client's unread replies, beyond which its connection is closed",
     |config| config.client_output_buffer_limit.to_string(),
@@ -217,10 +217,10 @@ pub static SETTINGS: &[Setting] = &[
         |mode: &Quorums| mode.name().to_ascii_lowercase(), quorums),
     plain!("tracking-staleness-ms" "MS" "a number of milliseconds from 100 to 60000" runtime,
         "Maximum staleness of a client-side cache entry (CLIENT TRACKING)", tracking_staleness_ms, show,
-        |text| whole(text, 100, 60_000)),
+        |text| integer_in_range(text, 100, 60_000)),
     plain!("tracking-table-max-keys" "N" "a number from 1 to 1000000000" runtime,
         "Maximum number of client-side cache entries that this node tracks", tracking_table_max_keys, show,
-        |text| whole(text, 1, 1_000_000_000)),
+        |text| integer_in_range(text, 1, 1_000_000_000)),
     plain!("notify-keyspace-events" "CLASSES" "a combination of the letters Ag$lshzxetdnKE" runtime,
         "Keyspace notifications that this node publishes, given as Redis's flag letters", notify_keyspace_events, show, KeyEvents::parse),
     plain!("hint-window" "SECONDS" "a number of seconds" runtime,
@@ -231,23 +231,23 @@ pub static SETTINGS: &[Setting] = &[
         show, size),
     plain!("hint-replay-rate" "N" "a number of keys per second from 1 to 1000000" runtime,
         "Rate limit of hinted handoff in keys per second, both for each sender and in total for each recipient", hint_replay_rate, show,
-        |text| whole(text, 1, 1_000_000)),
+        |text| integer_in_range(text, 1, 1_000_000)),
     plain!("ttl-sweep-interval" "SECONDS" "a number of seconds from 1 to 86400" runtime,
         "Interval between passes of the expiry sweeper, which frees the values of expired keys", ttl_sweep_interval_seconds, show,
-        |text| whole(text, 1, 86_400)),
+        |text| integer_in_range(text, 1, 86_400)),
     setting!("tombstone-grace" "SECONDS" "a number of seconds from 10 to 315360000" runtime,
         "Minimum age of a tombstone before GC, and maximum downtime before a node must rejoin empty; must be the same on all nodes",
         |config| config.tombstone_grace_seconds().to_string(),
-        |config, text| { config.tombstone_grace_seconds = Some(whole(text, 10, 315_360_000)?); Some(()) }),
+        |config, text| { config.tombstone_grace_seconds = Some(integer_in_range(text, 10, 315_360_000)?); Some(()) }),
     plain!("repair-interval" "SECONDS" "a number of seconds; 0 means never" runtime,
         "Interval between anti-entropy sessions with each peer; with 0, they run only on request and after a hint was dropped",
         repair_interval_seconds, show, seconds),
     plain!("repair-rate" "N" "a number of records per second from 1 to 1000000" runtime,
         "Rate limit of anti-entropy, in records per second that this node sends and receives", repair_rate, show,
-        |text| whole(text, 1, 1_000_000)),
+        |text| integer_in_range(text, 1, 1_000_000)),
     plain!("streaming-rate" "N" "a number of records per second from 1 to 1000000" runtime,
-        "Rate limit of streaming during rebalancing, in records per second that this node sends and receives", fill_rate, show,
-        |text| whole(text, 1, 1_000_000)),
+        "Rate limit of streaming during rebalancing, in records per second that this node sends and receives", streaming_rate, show,
+        |text| integer_in_range(text, 1, 1_000_000)),
     plain!("replace-after" "SECONDS" "a number of seconds; 0 means never" runtime,
         "Downtime after which a node is removed and its data re-replicated; 0 means never. Must be the same on all nodes",
         replace_after_seconds, show, seconds),
@@ -256,7 +256,7 @@ pub static SETTINGS: &[Setting] = &[
         phi_threshold, show, |text: &str| text.parse().ok().filter(|phi| (1.0..=64.0).contains(phi))),
     plain!("gossip-interval" "MS" "a number of milliseconds from 10 to 60000" runtime,
         "Interval between gossip rounds; must be the same on all nodes", gossip_interval_ms, show,
-        |text| whole(text, INTERVAL_MS_MIN, INTERVAL_MS_MAX)),
+        |text| integer_in_range(text, INTERVAL_MS_MIN, INTERVAL_MS_MAX)),
     plain!("client-mode" "MODE" "standalone or cluster" runtime,
         "Server mode that HELLO and INFO report; CLUSTER commands work in both modes", client_mode,
         |mode: &ClientMode| mode.name().to_string(), ClientMode::parse),
@@ -272,41 +272,41 @@ pub static SETTINGS: &[Setting] = &[
         |format: &LogFormat| format.name().to_string(), LogFormat::parse),
     plain!("max-clock-drift" "MS" "a number of milliseconds from 1 to 3600000" start,
         "Maximum clock skew; a node beyond it uses the majority's time, and messages with a timestamp further ahead are rejected",
-        max_clock_drift_ms, show, |text| whole(text, 1, 3_600_000)),
+        max_clock_drift_ms, show, |text| integer_in_range(text, 1, 3_600_000)),
     plain!("request-timeout-ms" "MS" "a number of milliseconds from 10 to 600000" start,
-        "How long the coordinator waits for replicas before it replies TIMEOUT", request_timeout_ms, show, |text| whole(text, 10, 600_000)),
+        "How long the coordinator waits for replicas before it replies TIMEOUT", request_timeout_ms, show, |text| integer_in_range(text, 10, 600_000)),
     plain!("stall-timeout-ms" "MS" "a number of milliseconds from 100 to 600000" start,
         "How long to wait for a peer whose connection makes no progress; other replicas are tried after 3/8 of this time",
-        stall_timeout_ms, show, |text| whole(text, 100, 600_000)),
+        stall_timeout_ms, show, |text| integer_in_range(text, 100, 600_000)),
     plain!("script-timeout-ms" "MS" "a number of milliseconds from 0 to 86400000" runtime,
         "How long a script or function may run before it is stopped and its writes are discarded; 0 means no limit",
-        script_timeout_ms, show, |text| whole(text, 0, 86_400_000)),
+        script_timeout_ms, show, |text| integer_in_range(text, 0, 86_400_000)),
     plain!("vnodes" "N" "a number from 1 to 4096" start,
         "Number of virtual nodes (ring tokens), which determines this node's share of the data", vnodes, show,
-        |text| whole(text, 1, 4096)),
+        |text| integer_in_range(text, 1, 4096)),
     plain!("bootstrap-settle-ms" "MS" "a number of milliseconds from 0 to 600000" start,
-        "How long the set of new nodes must be stable before they bootstrap a cluster", forming_settle_ms, show,
-        |text| whole(text, 0, 600_000)),
+        "How long the set of new nodes must be stable before they bootstrap a cluster", bootstrap_settle_ms, show,
+        |text| integer_in_range(text, 0, 600_000)),
     plain!("slowlog-log-slower-than" "MICROS" "between -1 and 9223372036854775807 inclusive" runtime,
         "Commands that take at least this long are recorded in SLOWLOG", slowlog_log_slower_than_micros, show,
-        |text| whole(text, -1, i64::MAX)),
+        |text| integer_in_range(text, -1, i64::MAX)),
     plain!("slowlog-max-len" "N" "between 0 and 1000000 inclusive" runtime, "Maximum number of SLOWLOG entries", slowlog_max_len, show,
-        |text| whole(text, 0, 1_000_000)),
+        |text| integer_in_range(text, 0, 1_000_000)),
     plain!("acllog-max-len" "N" "between 0 and 1000000 inclusive" runtime, "Maximum number of ACL LOG entries", acllog_max_len, show,
-        |text| whole(text, 0, 1_000_000)),
+        |text| integer_in_range(text, 0, 1_000_000)),
     plain!("latency-monitor-threshold" "MS" "between 0 and 9223372036854775807 inclusive" runtime,
         "Events that take at least this long are recorded for LATENCY; 0 disables the monitor", latency_monitor_threshold_ms, show,
-        |text| whole(text, 0, i64::MAX.unsigned_abs())),
+        |text| integer_in_range(text, 0, i64::MAX.unsigned_abs())),
 ];
 
 /// Changes a client port, and updates the peer port if it still has its derived default.
 fn set_client_port(config: &mut Config, change: impl FnOnce(&mut Config)) {
     // 0 means that the derived port is out of range; `rules::check` then requires an explicit one.
-    let follower = |config: &Config| config.client_port().checked_add(PEER_PORT_OFFSET).unwrap_or(0);
-    let follows = config.peer_port == follower(config);
+    let derived_port = |config: &Config| config.client_port().checked_add(PEER_PORT_OFFSET).unwrap_or(0);
+    let is_derived = config.peer_port == derived_port(config);
     change(config);
-    if follows {
-        config.peer_port = follower(config);
+    if is_derived {
+        config.peer_port = derived_port(config);
     }
 }
 
@@ -330,7 +330,7 @@ fn show_list(seeds: &[Endpoint]) -> String {
     seeds.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")
 }
 
-fn show_secret(secret: &Secret) -> String {
+fn show_secret(secret: &SecretString) -> String {
     secret.expose().to_string()
 }
 
@@ -357,33 +357,33 @@ fn or_unset<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Option<T
     if text.is_empty() { Some(None) } else { parse(text).map(Some) }
 }
 
-fn whole<T: std::str::FromStr + PartialOrd>(text: &str, min: T, max: T) -> Option<T> {
+fn integer_in_range<T: std::str::FromStr + PartialOrd>(text: &str, min: T, max: T) -> Option<T> {
     text.parse().ok().filter(|value| (min..=max).contains(value))
 }
 
 fn seconds(text: &str) -> Option<u64> {
-    whole(text, 0, u64::from(i32::MAX.unsigned_abs()))
+    integer_in_range(text, 0, u64::from(i32::MAX.unsigned_abs()))
 }
 
-fn size_from(text: &str, min: usize) -> Option<usize> {
+fn size_at_least(text: &str, min: usize) -> Option<usize> {
     size(text).filter(|bytes| *bytes >= min)
 }
 
 fn port(text: &str) -> Option<u16> {
-    whole(text, 1, u16::MAX)
+    integer_in_range(text, 1, u16::MAX)
 }
 
 fn not_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
-fn secret(text: &str) -> Option<Secret> {
-    Some(Secret::new(text))
+fn secret(text: &str) -> Option<SecretString> {
+    Some(SecretString::new(text))
 }
 
 fn rack(text: &str) -> Option<String> {
-    let plain = text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
-    plain.then(|| text.to_string())
+    let is_valid = text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid.then(|| text.to_string())
 }
 
 fn host(text: &str) -> Option<String> {
@@ -395,8 +395,8 @@ fn host(text: &str) -> Option<String> {
 }
 
 fn seeds(text: &str) -> Option<Vec<Endpoint>> {
-    let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
-    words.map(|word| endpoint(word, Config::default().peer_port)).collect()
+    let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+    entries.map(|entry| endpoint(entry, Config::default().peer_port)).collect()
 }
 
 fn level(text: &str) -> Option<Consistency> {
@@ -503,30 +503,30 @@ mod tests {
     ];
 
     #[test]
-    fn every_setting_takes_its_kind_of_value_and_refuses_others() {
-        let named: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
+    fn every_setting_accepts_valid_values_and_rejects_invalid_ones() {
+        let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
         let examples: Vec<&str> = EXAMPLES.iter().map(|example| example.0).collect();
-        assert_eq!(named, examples, "one example for each setting");
+        assert_eq!(names, examples, "one example for each setting");
         for (setting, (name, good, bad)) in SETTINGS.iter().zip(EXAMPLES) {
             let mut config = Config::default();
             assert_eq!((setting.write)(&mut config, good), Some(()), "{name} {good}");
-            let shown = (setting.read)(&config);
+            let formatted = (setting.read)(&config);
             // A node ID is displayed with 24 more digits.
             assert!(
-                shown == *good || (*name == "node-id" && shown.starts_with(good)),
-                "{name} reads {shown}"
+                formatted == *good || (*name == "node-id" && formatted.starts_with(good)),
+                "{name} reads {formatted}"
             );
-            let takes_nothing = setting.is_secret() || setting.name.ends_with("-file");
-            let refusals = bad.iter().filter(|text| !(text.is_empty() && takes_nothing));
-            for text in refusals {
+            let accepts_empty = setting.is_secret() || setting.name.ends_with("-file");
+            let invalid = bad.iter().filter(|text| !(text.is_empty() && accepts_empty));
+            for text in invalid {
                 assert_eq!((setting.write)(&mut config, text), None, "{name} '{text}'");
-                assert_eq!((setting.read)(&config), shown, "a rejected value changes nothing");
+                assert_eq!((setting.read)(&config), formatted, "a rejected value changes nothing");
             }
         }
     }
 
     #[test]
-    fn every_default_is_a_value_of_its_setting() {
+    fn every_default_value_round_trips() {
         for setting in SETTINGS {
             let mut config = Config::default();
             let text = (setting.read)(&config);
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn the_peer_port_follows_the_port_unless_given() {
+    fn the_peer_port_is_derived_from_the_port_unless_set() {
         let set = |config: &mut Config, name: &str, text: &str| (find(name).unwrap().write)(config, text);
         let mut config = Config::default();
         set(&mut config, "port", "7001");

@@ -6,11 +6,11 @@ use gyre_cluster::topology::Endpoint;
 
 /// A password: compared in constant time and never shown by `Debug`.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(String);
+pub struct SecretString(String);
 
-impl Secret {
-    pub fn new(text: impl Into<String>) -> Secret {
-        Secret(text.into())
+impl SecretString {
+    pub fn new(text: impl Into<String>) -> SecretString {
+        SecretString(text.into())
     }
 
     /// Whether the secret is unset.
@@ -24,7 +24,7 @@ impl Secret {
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for SecretString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_empty() { "Secret(unset)" } else { "Secret(hidden)" })
     }
@@ -44,9 +44,9 @@ pub fn endpoint(text: &str, default_port: u16) -> Option<Endpoint> {
         },
     };
     let port = port.map_or(Some(default_port), |port| port.parse().ok())?;
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-    let named = !host.is_empty() && host.len() <= 255 && host.bytes().all(plain);
-    let is_host = named || text.starts_with('[');
+    let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    let is_host_name = !host.is_empty() && host.len() <= 255 && host.bytes().all(is_host_byte);
+    let is_host = is_host_name || text.starts_with('[');
     (is_host && port != 0).then(|| Endpoint::new(host, port))
 }
 
@@ -85,11 +85,11 @@ impl OutputLimits {
     /// `replica` class is accepted and ignored, because Gyre has no such clients.
     pub fn parse(self, text: &str) -> Option<OutputLimits> {
         let mut limits = self;
-        let words: Vec<&str> = text.split_whitespace().collect();
-        if words.is_empty() {
+        let fields: Vec<&str> = text.split_whitespace().collect();
+        if fields.is_empty() {
             return None;
         }
-        for group in words.chunks(4) {
+        for group in fields.chunks(4) {
             let [class, hard, soft, seconds] = group else { return None };
             let limit = OutputLimit {
                 hard_bytes: size(hard)?,
@@ -126,7 +126,7 @@ pub enum ClientMode {
 
 /// Whether TLS clients must present a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientCertificates {
+pub enum TlsClientAuth {
     /// A certificate is required.
     Yes,
     /// No certificate is requested.
@@ -178,7 +178,7 @@ macro_rules! named {
 }
 
 named! {
-    ClientCertificates { Yes = "yes", No = "no", Optional = "optional" }
+    TlsClientAuth { Yes = "yes", No = "no", Optional = "optional" }
     ClientMode { Standalone = "standalone", Cluster = "cluster" }
     LogLevel { Error = "error", Warn = "warn", Info = "info", Debug = "debug", Trace = "trace" }
     LogFormat { Text = "text", Json = "json" }
@@ -263,8 +263,8 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_never_shows() {
-        let secret = Secret::new("hunter2");
+    fn debug_output_hides_a_secret() {
+        let secret = SecretString::new("hunter2");
         assert_eq!(format!("{secret:?}"), "Secret(hidden)");
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gyre_collections::glob;
 
 use super::Config;
-use super::error::{ConfigError, Origin};
+use super::error::{ConfigError, SettingSource};
 use super::load::{apply, closest};
 use super::rules;
 use super::table::{SETTINGS, Setting, find};
@@ -84,13 +84,13 @@ impl Config {
     /// CONFIG SET of one parameter. Nothing changes on an error.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), ConfigError> {
         let setting = match self.parameter(name)? {
-            Parameter::Fixed(_, only) if value == only => return Ok(()),
+            Parameter::Fixed(_, fixed_value) if value == fixed_value => return Ok(()),
             Parameter::Fixed("maxmemory", _) => return Err(ConfigError::MaxMemory),
             Parameter::Fixed(name, value) => return Err(ConfigError::Fixed { name, value }),
             Parameter::Setting(setting) => setting,
         };
         let value = if name.eq_ignore_ascii_case("loglevel") { redis_log_level(value) } else { value };
-        apply(self, setting, value, Origin::Command(name.to_ascii_lowercase()))?;
+        apply(self, setting, value, SettingSource::Command(name.to_ascii_lowercase()))?;
         self.changed.insert(setting.name);
         Ok(())
     }
@@ -124,7 +124,7 @@ impl Config {
             Some(_) => Err(ConfigError::Immutable { name: name.into() }),
             None => {
                 // Redis prints the name as a C string, so it ends at the first NUL.
-                let origin = Origin::Command(name.split('\0').next().unwrap_or_default().into());
+                let origin = SettingSource::Command(name.split('\0').next().unwrap_or_default().into());
                 Err(ConfigError::Unknown { closest: closest(&lower), origin })
             }
         }
@@ -185,7 +185,7 @@ fn redis_log_level_of(level: LogLevel) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Secret;
+    use crate::config::SecretString;
 
     fn value(config: &Config, name: &str) -> String {
         let found = config.get(name);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn config_get_answers_what_tools_ask() {
+    fn config_get_returns_the_parameters_that_tools_query() {
         let config = Config::default();
         for (name, expected) in [
             ("save", ""),
@@ -218,9 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn parameters_have_one_value_each_and_the_secret_none() {
-        let (cluster_secret, cluster_secret_also) = (Secret::new("s3cret"), Secret::new("s3cret"));
-        let config = Config { cluster_secret, cluster_secret_also, ..Config::default() };
+    fn config_get_lists_each_parameter_once_and_omits_the_cluster_secrets() {
+        let (cluster_secret, cluster_secret_secondary) =
+            (SecretString::new("s3cret"), SecretString::new("s3cret"));
+        let config = Config { cluster_secret, cluster_secret_secondary, ..Config::default() };
         let all = config.get("*");
         let names: BTreeSet<&str> = all.iter().map(|(name, _)| *name).collect();
         assert_eq!(names.len(), all.len());
@@ -243,22 +244,22 @@ mod tests {
     }
 
     #[test]
-    fn config_set_refuses_in_redis_words() {
+    fn config_set_errors_use_the_wording_of_redis() {
         let mut config = Config::default();
-        let mut refuse = |name: &str, value: &str| config.set(name, value).unwrap_err().reply_text();
+        let mut error_of = |name: &str, value: &str| config.set(name, value).unwrap_err().reply_text();
         assert_eq!(
-            refuse("nonesuch", "1"),
+            error_of("nonesuch", "1"),
             "ERR Unknown option or number of arguments for CONFIG SET - 'nonesuch'"
         );
         assert_eq!(
-            refuse("port", "1"),
+            error_of("port", "1"),
             "ERR CONFIG SET failed (possibly related to argument 'port') - can't set immutable config"
         );
         assert_eq!(
-            refuse("maxclients", "x"),
+            error_of("maxclients", "x"),
             "ERR CONFIG SET failed (possibly related to argument 'maxclients') - argument couldn't be parsed into an integer"
         );
-        assert!(refuse("maxmemory-samples", "10").ends_with("maxmemory-samples is fixed at '5' in Gyre"));
+        assert!(error_of("maxmemory-samples", "10").ends_with("maxmemory-samples is fixed at '5' in Gyre"));
     }
 
     #[test]
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn config_set_of_several_changes_all_or_none() {
+    fn config_set_of_several_parameters_is_atomic() {
         let config = Config::default();
         let changed = config.with(&[("maxclients", "5"), ("timeout", "9")]).unwrap();
         assert_eq!((changed.maxclients, changed.timeout_seconds), (5, 9));

@@ -1,36 +1,42 @@
 //! Log messages and operator warnings about clock skew.
 
 use gyre_cluster::clock::HybridClock;
-use gyre_cluster::clock::agreement::{ClockState, Judgement, Skew};
-use gyre_cluster::control::Status;
+use gyre_cluster::clock::agreement::{ClockState, ClockVerdict, Skew};
+use gyre_cluster::control::ControlStatus;
 use gyre_cluster::time::Now;
 
 /// Logs the result of comparing this node's wall clock with those of its peers.
-pub(super) fn tell(judgement: Judgement) {
-    let Judgement { votes, state, .. } = judgement;
+pub(super) fn log_judgement(judgement: ClockVerdict) {
+    let ClockVerdict { votes, state, .. } = judgement;
     match explain(judgement) {
-        Some(what) => tracing::warn!(votes, "{what}"),
-        None => tracing::info!(votes, state = state.name(), "compared this node's clock with those of its peers"),
+        Some(problem) => tracing::warn!(votes, "{problem}"),
+        None => {
+            tracing::info!(votes, state = state.name(), "compared this node's clock with those of its peers");
+        }
     }
 }
 
 /// Logs that a peer's clock skew has exceeded the limit, or is back within it.
-pub(super) fn tell_of_peer(skew: &Skew, is_astray: bool) {
+pub(super) fn log_peer_skew(skew: &Skew, is_excessive: bool) {
     let (peer, error_ms) = (skew.peer, skew.error_us / 1_000);
-    if is_astray {
-        tracing::warn!(%peer, error_ms, "a peer's wall clock is {} this node's", apart(skew.ahead_us));
+    if is_excessive {
+        tracing::warn!(%peer, error_ms, "a peer's wall clock is {} this node's", format_offset(skew.ahead_us));
     } else {
         tracing::info!(%peer, "a peer's clock skew is back within max-clock-drift");
     }
 }
 
 /// Clock warnings for the operator, one line each.
-pub fn warnings(status: &Status, clock: &HybridClock, now: Now) -> Vec<String> {
+pub fn warnings(status: &ControlStatus, clock: &HybridClock, now: Now) -> Vec<String> {
     let mut lines: Vec<String> = explain(status.clock).into_iter().collect();
     let drift_ms_max = clock.drift_ms_max();
     let is_agreed = status.clock.state == ClockState::Agreed;
     for skew in status.skews.iter().filter(|skew| is_agreed && skew.is_beyond(drift_ms_max)) {
-        lines.push(format!("the wall clock of node {} is {} this node's", skew.peer, apart(skew.ahead_us)));
+        lines.push(format!(
+            "the wall clock of node {} is {} this node's",
+            skew.peer,
+            format_offset(skew.ahead_us)
+        ));
     }
     let ahead_ms = clock.ahead_ms(now.wall);
     if ahead_ms > drift_ms_max {
@@ -43,22 +49,22 @@ pub fn warnings(status: &Status, clock: &HybridClock, now: Now) -> Vec<String> {
 }
 
 /// Describes the problem with this node's clock, if there is one.
-fn explain(judgement: Judgement) -> Option<String> {
-    let wall = apart(judgement.correction_us.saturating_neg());
+fn explain(judgement: ClockVerdict) -> Option<String> {
+    let offset = format_offset(judgement.correction_us.saturating_neg());
     match judgement.state {
         ClockState::Outvoted => Some(format!(
-            "this node's wall clock is {wall} those of most members: it uses their time for timestamps and expiry until the clock \
+            "this node's wall clock is {offset} those of most members: it uses their time for timestamps and expiry until the clock \
              is corrected"
         )),
         ClockState::Unconfirmed => Some(format!(
-            "this node's wall clock has jumped to {wall} the time expected from the monotonic clock, and too few members are reachable to \
+            "this node's wall clock has jumped to {offset} the time expected from the monotonic clock, and too few members are reachable to \
              confirm the new time: the node ignores the jump"
         )),
         ClockState::Agreed | ClockState::Settling => None,
     }
 }
 
-fn apart(ahead_us: i64) -> String {
+fn format_offset(ahead_us: i64) -> String {
     let ms = ahead_us.unsigned_abs() / 1_000;
     format!("{ms} ms {}", if ahead_us < 0 { "behind" } else { "ahead of" })
 }
@@ -71,8 +77,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_not_believed_is_explained() {
-        let judgement = |state| Judgement { state, correction_us: -3_600_000_000, ..Judgement::default() };
+    fn an_untrusted_clock_is_explained() {
+        let judgement =
+            |state| ClockVerdict { state, correction_us: -3_600_000_000, ..ClockVerdict::default() };
         let text = explain(judgement(ClockState::Outvoted)).unwrap();
         assert!(text.contains("3600000 ms ahead of those of most members"), "{text}");
         assert!(explain(judgement(ClockState::Unconfirmed)).unwrap().contains("too few"));
@@ -80,13 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_astray_only_beyond_what_may_be_a_bad_measurement() {
-        let warned = |ahead_us| {
-            let clock = Judgement { state: ClockState::Agreed, ..Judgement::default() };
+    fn peer_skew_is_reported_only_beyond_the_measurement_error() {
+        let warning_count = |ahead_us| {
+            let clock = ClockVerdict { state: ClockState::Agreed, ..ClockVerdict::default() };
             let skews = vec![Skew { peer: NodeId(1), ahead_us, error_us: 100_000 }];
             let now = Now { mono: MonoMicros(0), wall: UnixMillis(0) };
-            warnings(&Status { clock, skews, ..Status::default() }, &HybridClock::new(500), now).len()
+            warnings(&ControlStatus { clock, skews, ..ControlStatus::default() }, &HybridClock::new(500), now)
+                .len()
         };
-        assert_eq!((warned(600_000), warned(-600_001)), (0, 1));
+        assert_eq!((warning_count(600_000), warning_count(-600_001)), (0, 1));
     }
 }

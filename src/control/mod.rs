@@ -6,8 +6,8 @@
 //! network partition heals, the next TCP retransmission could be a minute away, and a process that was paused
 //! would find minutes of stale requests. New connections recover immediately.
 
+mod bootstrap;
 pub mod clocks;
-mod forming;
 pub mod rejoin;
 
 use std::cell::{Cell, RefCell};
@@ -17,160 +17,167 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::control::{Control, Effect, Here, Input, Job, News, Options, SeedNews, Settings};
+use gyre_cluster::bootstrap::BootstrapOptions;
+use gyre_cluster::control::{
+    Control, ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions, ControlSettings,
+    SeedEvent, StorageJob,
+};
 use gyre_cluster::coordinator::LinkId;
-use gyre_cluster::decide::Refusal;
-use gyre_cluster::evict::Limit;
-use gyre_cluster::forming::FormingOptions;
-use gyre_cluster::gossip::{Cause, GossipSettings};
-use gyre_cluster::handshake::Peer;
+use gyre_cluster::evict::DataLimit;
+use gyre_cluster::gossip::{DownCause, GossipSettings};
+use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::message::Message;
-use gyre_cluster::modify::ModifyReply;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
-use gyre_cluster::purge::absence::Vote;
-use gyre_cluster::repair::Trouble;
-use gyre_cluster::topology::{Plan, Step, Topology};
-use gyre_storage::{Hint, KeyRef, Record, Sample, Store};
+use gyre_cluster::paxos::PaxosRejection;
+use gyre_cluster::repair::RepairError;
+use gyre_cluster::rmw::RmwReply;
+use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
+use gyre_cluster::topology::{Plan, Topology, TransitionPhase};
+use gyre_storage::{EvictionSample, Hint, KeyRef, Record, Store};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
 use crate::config::Config;
 use crate::worker::Worker;
-use crate::worker::links::{Target, keep};
+use crate::worker::control_plane::ControlPlane;
+use crate::worker::links::{DialTarget, maintain_link};
+use crate::worker::maintenance;
 use crate::worker::node::{Node, wall_us};
-use crate::worker::plane::ControlPlane;
-use crate::worker::storekeeping;
-use crate::worker::turn::blocking;
+use crate::worker::tick::blocking;
 
 /// Interval at which the control plane's status snapshot is refreshed.
-const SHOW_EVERY: Duration = Duration::from_millis(500);
+const STATUS_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a decommissioned node keeps serving its clients before it exits.
-const LEFT_AFTER: Duration = Duration::from_secs(10);
+const EXIT_DELAY: Duration = Duration::from_secs(10);
 /// The worker whose coordinator replays hints, and which notifies clients of changes: the first worker that
 /// serves clients.
-const HANDING_WORKER: usize = 1;
+const BACKGROUND_WORKER: usize = 1;
 
 /// The control plane of this process.
-struct Plane {
+struct ControlShell {
     worker: Rc<Worker>,
     core: RefCell<Control>,
     /// New non-seed nodes that already have a dial task.
-    dialled: RefCell<HashSet<(NodeId, String)>>,
+    dialed: RefCell<HashSet<(NodeId, String)>>,
     /// Wakes the timer task, because an input may have moved the next deadline earlier.
-    woken: Notify,
-    shown_at: Cell<Option<Instant>>,
+    timer_wakeup: Notify,
+    status_refreshed_at: Cell<Option<Instant>>,
     is_leaving: Cell<bool>,
 }
 
 /// Starts the control plane on `worker`, which must not serve clients.
-pub fn begin(worker: &Rc<Worker>) {
+pub fn start(worker: &Rc<Worker>) {
     let node = worker.node();
     // A previous process may have stored a topology that expires this member, and exited before it wrote the
     // rejoin file. No topology change would trigger the check again.
-    rejoin::look(node);
+    rejoin::start_if_expired(node);
     let mut effects = Vec::new();
     let (store, clock) = (Arc::clone(&node.store), Arc::clone(&node.clock));
     let topology = node.topology.load_full();
-    let forming = match topology.as_ref() {
+    let bootstrap_options = match topology.as_ref() {
         Some(_) => None,
-        None => match forming::options(node) {
+        None => match bootstrap::options(node) {
             Ok(options) => Some(options),
-            Err(error) => return node.give_up(&format!("cannot read the data directory's cluster metadata: {error}")),
+            Err(error) => {
+                return node
+                    .stop_with_error(&format!("cannot read the data directory's cluster metadata: {error}"));
+            }
         },
     };
-    let core = Control::new(options(node, forming), store, clock, &here(worker), &mut effects);
-    let plane = Rc::new(Plane {
+    let core =
+        Control::new(options(node, bootstrap_options), store, clock, &node_snapshot(worker), &mut effects);
+    let plane = Rc::new(ControlShell {
         worker: Rc::clone(worker),
         core: RefCell::new(core),
-        dialled: RefCell::default(),
-        woken: Notify::new(),
-        shown_at: Cell::default(),
+        dialed: RefCell::default(),
+        timer_wakeup: Notify::new(),
+        status_refreshed_at: Cell::default(),
         is_leaving: Cell::default(),
     });
     worker.set_control_plane(Rc::clone(&plane) as Rc<dyn ControlPlane>);
-    effects.into_iter().for_each(|effect| plane.perform(effect));
+    effects.into_iter().for_each(|effect| plane.execute(effect));
     if let Some(topology) = (*topology).clone() {
-        forming::join(node, topology, None);
+        bootstrap::join(node, topology, None);
     }
     for seed in 0..node.config.load().seeds.len() {
-        spawn_local(keep(Rc::clone(worker), Target::Seed(seed)));
+        spawn_local(maintain_link(Rc::clone(worker), DialTarget::Seed(seed)));
     }
-    spawn_local(plane.pass_time());
+    spawn_local(plane.run_timer());
 }
 
-impl ControlPlane for Plane {
-    fn take(self: Rc<Self>, input: Input) {
+impl ControlPlane for ControlShell {
+    fn handle(self: Rc<Self>, input: ControlInput) {
         self.input(input);
     }
 
-    fn linked(self: Rc<Self>, peer: &Peer, target: &Target) {
+    fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget) {
         let id = peer.identity.node;
         // This comes first because it probes the peer's clock: under clock skew, the peer might reject the
         // messages that follow.
-        self.input(Input::Linked { peer: id, is_linked: true });
-        if let Target::Seed(seed) = *target {
-            self.input(Input::Seed { seed, news: SeedNews::Linked(id) });
+        self.input(ControlInput::Linked { peer: id, is_linked: true });
+        if let DialTarget::Seed(seed) = *target {
+            self.input(ControlInput::Seed { seed, event: SeedEvent::Linked(id) });
         }
-        forming::inform(&self.worker, peer);
+        bootstrap::send_topology(&self.worker, peer);
     }
 
-    fn unlinked(self: Rc<Self>, peer: NodeId, target: &Target, is_lost: bool) {
+    fn unlinked(self: Rc<Self>, peer: NodeId, target: &DialTarget, is_lost: bool) {
         if is_lost {
-            self.input(Input::Linked { peer, is_linked: false });
+            self.input(ControlInput::Linked { peer, is_linked: false });
         }
-        if let Target::Seed(seed) = *target {
-            self.input(Input::Seed { seed, news: SeedNews::Lost });
+        if let DialTarget::Seed(seed) = *target {
+            self.input(ControlInput::Seed { seed, event: SeedEvent::Lost });
         }
     }
 
     fn receive(self: Rc<Self>, from: NodeId, link: LinkId, message: &[u8]) {
         match Message::decode(message) {
-            Ok(Message::Forming { bytes }) if self.worker.node().has_formed() => {
-                forming::answer(&self.worker, from, link, bytes);
+            Ok(Message::Bootstrap { bytes }) if self.worker.node().is_bootstrapped() => {
+                bootstrap::handle_message(&self.worker, from, link, bytes);
             }
-            _ => self.input(Input::Message { from, bytes: message.to_vec() }),
+            _ => self.input(ControlInput::Message { from, bytes: message.to_vec() }),
         }
     }
 
     fn topology_changed(self: Rc<Self>) {
         let node = self.worker.node();
-        rejoin::look(node);
+        rejoin::start_if_expired(node);
         if node.has_left() && !self.is_leaving.replace(true) {
-            spawn_local(end());
+            spawn_local(exit_after_decommission());
         }
-        self.take_topology();
+        self.update_topology();
     }
 }
 
-fn options(node: &Node, forming: Option<FormingOptions>) -> Options {
+fn options(node: &Node, bootstrap_options: Option<BootstrapOptions>) -> ControlOptions {
     let config = node.config.load();
-    Options {
+    ControlOptions {
         node: node.id,
         actor: node.actor.clone(),
-        random: rand::random(),
+        random_seed: rand::random(),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         seeds: config.seeds.clone(),
-        forming,
+        bootstrap: bootstrap_options,
     }
 }
 
-fn here(worker: &Worker) -> Here {
+fn node_snapshot(worker: &Worker) -> ControlContext {
     let node = worker.node();
-    Here {
+    ControlContext {
         now: worker.now(),
         wall_us: wall_us(),
         settings: settings(&node.config.load()),
         incarnation: node.incarnation(),
         clients: node.clients.load(Ordering::Relaxed) as u64,
         are_keys_tracked: node.are_keys_tracked(),
-        are_workers_linked: node.peers.are_workers_even(),
+        are_workers_linked: node.peers.are_links_uniform(),
         is_stopping: node.stopping.load(Ordering::Acquire),
     }
 }
 
-fn settings(config: &Config) -> Settings {
-    Settings {
+fn settings(config: &Config) -> ControlSettings {
+    ControlSettings {
         gossip: GossipSettings {
             interval_ms: config.gossip_interval_ms,
             phi_threshold: config.phi_threshold,
@@ -181,150 +188,170 @@ fn settings(config: &Config) -> Settings {
         hint_rate: config.hint_replay_rate,
         repair_interval: Duration::from_secs(config.repair_interval_seconds),
         repair_rate: config.repair_rate,
-        fill_rate: config.fill_rate,
+        streaming_rate: config.streaming_rate,
         replace_after: Duration::from_secs(config.replace_after_seconds),
         sweep_interval: Duration::from_secs(config.ttl_sweep_interval_seconds),
         staleness: Duration::from_millis(config.tracking_staleness_ms),
-        limit: Limit {
+        limit: DataLimit {
             bytes: config.max_data as u64,
             policy: config.maxmemory_policy,
             databases: config.databases,
-            usage_bytes: config.usage_size(),
+            usage_bytes: config.access_tracking_bytes(),
         },
     }
 }
 
-impl Plane {
+impl ControlShell {
     /// The timer loop: ticks the core at each deadline. Never returns.
-    async fn pass_time(self: Rc<Self>) {
+    async fn run_timer(self: Rc<Self>) {
         loop {
             let wait = self.core.borrow().next_deadline().since(self.worker.now().mono);
-            if tokio::time::timeout(wait, self.woken.notified()).await.is_err() {
-                self.input(Input::Tick);
+            if tokio::time::timeout(wait, self.timer_wakeup.notified()).await.is_err() {
+                self.input(ControlInput::Tick);
             }
         }
     }
 
     /// Passes the current topology, if any, to the core.
-    fn take_topology(self: &Rc<Self>) {
+    fn update_topology(self: &Rc<Self>) {
         let node = self.worker.node();
         if let Some(topology) = (**node.topology.load()).as_ref() {
-            let ring = Arc::clone(&node.rings.load().keepers);
-            self.input(Input::Topology { topology: Box::new(topology.clone()), ring });
+            let ring = Arc::clone(&node.rings.load().joint);
+            self.input(ControlInput::Topology { topology: Box::new(topology.clone()), ring });
         }
     }
 
-    fn input(self: &Rc<Self>, input: Input) {
-        let (node, here) = (self.worker.node(), here(&self.worker));
+    fn input(self: &Rc<Self>, input: ControlInput) {
+        let (node, snapshot) = (self.worker.node(), node_snapshot(&self.worker));
         // Refresh the status immediately after a repair request, so that the caller sees the repair start.
-        let is_asked = matches!(input, Input::Repair | Input::RepairEverywhere(_));
+        let is_repair_request = matches!(input, ControlInput::Repair | ControlInput::RepairEverywhere(_));
         let mut effects = Vec::new();
         let mut core = self.core.borrow_mut();
-        core.step(&here, input, &mut effects);
-        let has_news = effects.iter().any(|effect| matches!(effect, Effect::News(_)));
-        if is_asked || has_news || self.shown_at.get().is_none_or(|at| at.elapsed() >= SHOW_EVERY) {
-            self.shown_at.set(Some(Instant::now()));
-            let status = core.status(here.now);
-            show_weight(node, status.eviction.is_overweight);
+        core.step(&snapshot, input, &mut effects);
+        let has_events = effects.iter().any(|effect| matches!(effect, ControlEffect::Log(_)));
+        if is_repair_request
+            || has_events
+            || self.status_refreshed_at.get().is_none_or(|at| at.elapsed() >= STATUS_REFRESH_INTERVAL)
+        {
+            self.status_refreshed_at.set(Some(Instant::now()));
+            let status = core.status(snapshot.now);
+            set_over_limit(node, status.eviction.is_over_limit);
             node.control.store(Arc::new(status));
             node.store.set_hint_bytes_max(node.config.load().max_hint_bytes as u64);
         }
         drop(core);
-        self.woken.notify_one();
-        effects.into_iter().for_each(|effect| self.perform(effect));
+        self.timer_wakeup.notify_one();
+        effects.into_iter().for_each(|effect| self.execute(effect));
     }
 
-    fn perform(self: &Rc<Self>, effect: Effect) {
+    fn execute(self: &Rc<Self>, effect: ControlEffect) {
         let node = self.worker.node();
         match effect {
-            Effect::Send { to, bytes } => {
+            ControlEffect::Send { to, bytes } => {
                 if let Ok(message) = Message::decode(&bytes) {
-                    self.worker.step(|turn| {
-                        turn.shell.outboxes.send(to, &message, turn.node.clock.now());
+                    self.worker.step(|tick| {
+                        tick.shell.outboxes.send(to, &message, tick.node.clock.now());
                     });
                 }
             }
-            Effect::Job(job) => {
-                spawn_local(Rc::clone(self).work(job));
+            ControlEffect::Job(job) => {
+                spawn_local(Rc::clone(self).run_job(job));
             }
-            Effect::Replay { target, hint } => node.on_worker(HANDING_WORKER, move |worker| {
+            ControlEffect::Replay { target, hint } => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 spawn_local(replay(Rc::clone(worker), target, hint));
             }),
-            Effect::Close { db, key } => node.on_worker(HANDING_WORKER, move |worker| {
+            ControlEffect::DeleteExpired { db, key } => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 // On failure, the expiry sweeper's next pass finds the key again.
-                drop(worker.ask(|core, shell, now, tag| core.close(shell, now, tag, KeyRef::new(db, &key))));
+                drop(worker.execute(|core, shell, now, tag| {
+                    core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
+                }));
             }),
-            Effect::Evict(victims) => node.on_worker(HANDING_WORKER, move |worker| {
+            ControlEffect::Evict(victims) => node.on_worker(BACKGROUND_WORKER, move |worker| {
                 spawn_local(evict(Rc::clone(worker), victims));
             }),
-            Effect::Judged { peer, down } => judge(node, peer, down),
-            Effect::Room { peer, has_room } => {
-                match has_room {
+            ControlEffect::PeerLiveness { peer, down } => set_peer_liveness(node, peer, down),
+            ControlEffect::PeerDiskSpace { peer, has_free_space: has_space } => {
+                match has_space {
                     true => tracing::info!(peer = %peer, "the peer's disk has free space again"),
-                    false => tracing::warn!(peer = %peer, "the peer's disk is full: writes skip it until it has free space"),
+                    false => {
+                        tracing::warn!(peer = %peer, "the peer's disk is full: writes skip it until it has free space");
+                    }
                 }
                 node.on_every_worker(move |worker| {
-                    worker.step(|turn| turn.core.set_full(peer, !has_room));
+                    worker.step(|tick| tick.core.set_full(peer, !has_space));
                 });
             }
-            Effect::Kept { keeper, kept_for } => node.on_every_worker(move |worker| {
-                worker.step(|turn| turn.core.set_kept(keeper, kept_for.clone()));
-            }),
-            Effect::Dial { node, addr } => {
+            ControlEffect::HintTargets { holder: hint_holder, hint_targets } => {
+                node.on_every_worker(move |worker| {
+                    worker.step(|tick| tick.core.set_hint_targets(hint_holder, hint_targets.clone()));
+                });
+            }
+            ControlEffect::Dial { node, addr } => {
                 let address = addr.to_string();
-                if self.dialled.borrow_mut().insert((node, address.clone())) {
-                    spawn_local(keep(Rc::clone(&self.worker), Target::Fresh(node, address)));
+                if self.dialed.borrow_mut().insert((node, address.clone())) {
+                    spawn_local(maintain_link(
+                        Rc::clone(&self.worker),
+                        DialTarget::Discovered(node, address),
+                    ));
                 }
             }
-            Effect::Join { topology, lost_as } => forming::join(node, *topology, lost_as),
-            Effect::GiveUp(reason) => node.give_up(&reason),
-            Effect::Fence { epoch, is_forced } => {
+            ControlEffect::Join { topology, rejoin_incarnation: lost_incarnation } => {
+                bootstrap::join(node, *topology, lost_incarnation);
+            }
+            ControlEffect::Exit(reason) => node.stop_with_error(&reason),
+            ControlEffect::Fence { epoch, is_forced } => {
                 spawn_local(fence(Arc::clone(node), epoch, is_forced));
             }
-            Effect::Decided(plan) => {
-                spawn_local(decided(Arc::clone(node), *plan));
+            ControlEffect::Decided(plan) => {
+                spawn_local(install_plan(Arc::clone(node), *plan));
             }
-            Effect::Lapse(vote) => {
-                spawn_local(lapse(Arc::clone(node), vote));
+            ControlEffect::ExpireMember(vote) => {
+                spawn_local(expire_member(Arc::clone(node), vote));
             }
-            Effect::Changed(heard) => {
-                node.on_worker(HANDING_WORKER, move |worker| worker.clients().hear(worker, &heard));
+            ControlEffect::Invalidate(changes) => {
+                node.on_worker(BACKGROUND_WORKER, move |worker| {
+                    worker.clients().keys_changed(worker, &changes);
+                });
             }
-            Effect::News(news) => tell(node, &news),
+            ControlEffect::Log(event) => log_event(node, &event),
         }
     }
 
     /// Runs `job` on a thread that may block on disk I/O.
-    async fn work(self: Rc<Self>, job: Job) {
+    async fn run_job(self: Rc<Self>, job: StorageJob) {
         let node = Arc::clone(self.worker.node());
-        let (done, took) = blocking(move || {
+        let (done, elapsed) = blocking(move || {
             let started = Instant::now();
             (job.run(&node.store), started.elapsed())
         })
         .await;
-        self.input(Input::Done { done, took });
+        self.input(ControlInput::JobDone { result: done, elapsed });
     }
 }
 
 /// Hinted handoff: sends the record of the hint's key to `target`.
 async fn replay(worker: Rc<Worker>, target: NodeId, hint: Hint) {
-    if is_left_to_repair(&worker.node().store, &hint).await {
-        return worker.node().tell_control(Input::Replayed { target, hint, record: Some(Record::ABSENT) });
+    if defer_to_anti_entropy(&worker.node().store, &hint).await {
+        return worker.node().notify_control(ControlInput::Replayed {
+            target,
+            hint,
+            record: Some(Record::ABSENT),
+        });
     }
     let since = worker.node().store.first_missed(target.0, hint.key());
-    let asked = worker.ask(|core, shell, now, tag| {
+    let pending = worker.execute(|core, shell, now, tag| {
         core.replay(shell, now, tag, (target, since), hint.key());
     });
-    let record = match asked.await {
+    let record = match pending.await {
         Outcome::Replayed(record) => Some(record),
         _ => None,
     };
-    worker.node().tell_control(Input::Replayed { target, hint, record });
+    worker.node().notify_control(ControlInput::Replayed { target, hint, record });
 }
 
 /// Whether the hint is left to anti-entropy. A collection that does not fit in memory is not handed off: its
 /// slot is marked for repair instead, and anti-entropy sends the differences page by page.
-async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
+async fn defer_to_anti_entropy(store: &Arc<Store>, hint: &Hint) -> bool {
     if !matches!(store.try_read_versions(hint.key()), Ok(None)) {
         return false;
     }
@@ -334,8 +361,8 @@ async fn is_left_to_repair(store: &Arc<Store>, hint: &Hint) -> bool {
         .await
 }
 
-fn show_weight(node: &Node, is_overweight: bool) {
-    match (node.is_overweight.swap(is_overweight, Ordering::Relaxed), is_overweight) {
+fn set_over_limit(node: &Node, is_over_limit: bool) {
+    match (node.is_over_limit.swap(is_over_limit, Ordering::Relaxed), is_over_limit) {
         (false, true) => tracing::warn!(
             "max-data is reached, and maxmemory-policy allows no further evictions: writes that add data are rejected"
         ),
@@ -345,55 +372,56 @@ fn show_weight(node: &Node, is_overweight: bool) {
 }
 
 /// Evicts `victims`, in batches small enough not to delay the worker's clients noticeably.
-async fn evict(worker: Rc<Worker>, victims: Vec<Sample>) {
-    const TOGETHER: usize = 512;
+async fn evict(worker: Rc<Worker>, victims: Vec<EvictionSample>) {
+    const BATCH_KEYS: usize = 512;
     let mut keys = 0;
-    for some in victims.chunks(TOGETHER) {
-        let ask = |victim| (victim, worker.ask(|core, shell, now, tag| core.evict(shell, now, tag, victim)));
-        for (victim, asked) in some.iter().map(ask).collect::<Vec<_>>() {
-            if let Outcome::Modified(ModifyReply::Integer(1)) = asked.await {
+    for batch in victims.chunks(BATCH_KEYS) {
+        let start_eviction =
+            |victim| (victim, worker.execute(|core, shell, now, tag| core.evict(shell, now, tag, victim)));
+        for (victim, pending) in batch.iter().map(start_eviction).collect::<Vec<_>>() {
+            if let Outcome::Modified(RmwReply::Integer(1)) = pending.await {
                 worker.clients().evicted(&worker, victim.db, &victim.key);
                 keys += 1;
             }
         }
     }
-    worker.node().tell_control(Input::Evicted { keys });
+    worker.node().notify_control(ControlInput::Evicted { keys });
 }
 
 /// Propagates the failure detector's verdict on `peer` to every worker. `down` is the cause, or `None` if the
 /// peer is up.
-fn judge(node: &Node, peer: NodeId, down: Option<Cause>) {
+fn set_peer_liveness(node: &Node, peer: NodeId, down: Option<DownCause>) {
     match down {
-        Some(Cause::Silence { phi }) => {
+        Some(DownCause::Silence { phi }) => {
             tracing::warn!(peer = %peer, phi = format!("{phi:.1}"), "peer is suspected: its heartbeats have stopped");
         }
-        Some(Cause::Stopping) => tracing::info!(peer = %peer, "peer has announced its shutdown"),
-        Some(Cause::Failed) => tracing::warn!(peer = %peer, "peer reports that its store has failed"),
+        Some(DownCause::Stopping) => tracing::info!(peer = %peer, "peer has announced its shutdown"),
+        Some(DownCause::Failed) => tracing::warn!(peer = %peer, "peer reports that its store has failed"),
         None => {}
     }
     if node.peers.set_suspected(peer, down.is_some()) && down.is_none() {
         tracing::info!(peer = %peer, "peer is no longer suspected");
     }
     node.on_every_worker(move |worker| {
-        worker.step(|turn| {
+        worker.step(|tick| {
             match down {
-                None => turn.core.trust(peer),
-                Some(_) => turn.core.suspect(peer),
+                None => tick.core.clear_suspicion(peer),
+                Some(_) => tick.core.suspect(peer),
             }
             // A peer that announced its own shutdown or failure still replies to outstanding requests.
-            if let Some(Cause::Silence { .. }) = down {
-                turn.shell.outboxes.close(peer);
+            if let Some(DownCause::Silence { .. }) = down {
+                tick.shell.outboxes.close(peer);
             }
         });
     });
 }
 
 /// Shuts down gracefully after decommissioning, with a delay that lets clients discover the other nodes.
-async fn end() {
+async fn exit_after_decommission() {
     tracing::info!(
-        "this node has transferred its data and left the cluster: shutting down in {LEFT_AFTER:?}"
+        "this node has transferred its data and left the cluster: shutting down in {EXIT_DELAY:?}"
     );
-    tokio::time::sleep(LEFT_AFTER).await;
+    tokio::time::sleep(EXIT_DELAY).await;
     // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
     let _ = signal_hook::low_level::raise(signal_hook::consts::SIGTERM);
 }
@@ -402,50 +430,55 @@ async fn end() {
 /// plane once all previously accepted writes are stored. If a worker cannot be fenced yet, there is no
 /// notification and the control plane retries.
 async fn fence(node: Arc<Node>, epoch: u64, is_forced: bool) {
-    let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut results) = tokio::sync::mpsc::unbounded_channel();
     node.on_every_worker(move |worker| {
-        let is_fenced = worker.step(|turn| turn.core.fence(epoch, is_forced));
+        let is_fenced = worker.step(|tick| tick.core.fence(epoch, is_forced));
         let (worker, sender) = (Rc::clone(worker), sender.clone());
         // Accepted rows are committed at the end of this event-loop iteration. Large rows are stored
         // serially, under a lock.
         spawn_local(async move {
-            worker.turn_ended().await;
-            drop(worker.node().long_rows.lock().await);
+            worker.tick_ended().await;
+            drop(worker.node().large_row_lock.lock().await);
             let _ = sender.send(is_fenced);
         });
     });
     let mut is_fenced = true;
-    while let Some(answer) = answers.recv().await {
-        is_fenced &= answer;
+    while let Some(result) = results.recv().await {
+        is_fenced &= result;
     }
     if is_fenced {
-        node.tell_control(Input::Fenced { epoch });
+        node.notify_control(ControlInput::Fenced { epoch });
     }
 }
 
 /// Installs a ring plan that the owners have decided by Paxos.
-async fn decided(node: Arc<Node>, plan: Plan) {
+async fn install_plan(node: Arc<Node>, plan: Plan) {
     let (epoch, owners) = (plan.epoch, plan.layout.owners.len());
-    let step = plan.step().map_or("done", Step::name);
+    let step = plan.phase().map_or("done", TransitionPhase::name);
     let is_new = blocking(move || {
-        node.install(|present| {
-            let present = present?;
-            (plan > present.plan).then(|| Topology { plan, ..present.clone() })
+        node.install_topology(|current| {
+            let current = current?;
+            (plan > current.plan).then(|| Topology { plan, ..current.clone() })
         })
     });
     match is_new.await {
-        Ok(true) => tracing::info!(epoch, step, owners, "the owners have decided the next step of the ring transition"),
+        Ok(true) => tracing::info!(
+            epoch,
+            step,
+            owners,
+            "the owners have decided the next step of the ring transition"
+        ),
         Ok(false) => {}
-        Err(error) => storekeeping::log(&error, "store the topology"),
+        Err(error) => maintenance::log_error(&error, "store the topology"),
     }
 }
 
 /// Marks a member as expired in the topology: the cluster continues without its data.
-async fn lapse(node: Arc<Node>, Vote { member, incarnation }: Vote) {
+async fn expire_member(node: Arc<Node>, ExpiryVote { member, incarnation }: ExpiryVote) {
     let is_new = blocking(move || {
-        node.install(|present| {
-            let mut topology = present?.clone();
-            topology.lapse(member, incarnation).then_some(topology)
+        node.install_topology(|current| {
+            let mut topology = current?.clone();
+            topology.expire_member(member, incarnation).then_some(topology)
         })
     });
     match is_new.await {
@@ -456,67 +489,73 @@ async fn lapse(node: Arc<Node>, Vote { member, incarnation }: Vote) {
              data, and it must rejoin empty"
         ),
         Ok(false) => {}
-        Err(error) => storekeeping::log(&error, "store the topology"),
+        Err(error) => maintenance::log_error(&error, "store the topology"),
     }
 }
 
-fn tell(node: &Node, news: &News) {
-    match news {
-        News::NotFormed(waiting) => tracing::info!(waiting, "waiting for the cluster to bootstrap"),
-        News::Damaged => {
-            tracing::error!("a data file has a checksum mismatch: salvaging all readable data into a new store");
+fn log_event(node: &Node, event: &ControlEvent) {
+    match event {
+        ControlEvent::BootstrapWaiting(waiting) => {
+            tracing::info!(waiting, "waiting for the cluster to bootstrap");
         }
-        News::Mended { lost: Ok(slots), has_replicas: true } => tracing::warn!(
+        ControlEvent::CorruptionDetected => {
+            tracing::error!(
+                "a data file has a checksum mismatch: salvaging all readable data into a new store"
+            );
+        }
+        ControlEvent::Salvaged { lost: Ok(slots), has_replicas: true } => tracing::warn!(
             slots,
             "the corrupted files were replaced; other replicas serve the affected slots until anti-entropy has restored the lost rows"
         ),
-        News::Mended { lost: Ok(slots), has_replicas: false } => tracing::error!(
+        ControlEvent::Salvaged { lost: Ok(slots), has_replicas: false } => tracing::error!(
             slots,
             "the corrupted files were replaced; ROWS THAT COULD NOT BE READ ARE LOST, because they have no other replica"
         ),
-        News::Mended { lost: Err(error), .. } => tracing::error!(
+        ControlEvent::Salvaged { lost: Err(error), .. } => tracing::error!(
             %error,
             dir = %node.config.load().dir.display(),
             "cannot salvage the corrupted files, so they remain in use. If the disk is full, free some space. Otherwise stop this node, \
              move its data directory away, and start it with the same `--node-id` to restore its data from the other replicas"
         ),
-        News::Failed { what, error } => storekeeping::log(error, what),
-        News::Refused { peer, what } => {
-            tracing::warn!(%peer, "rejected a malformed {what} message");
+        ControlEvent::Failed { description: context, error } => maintenance::log_error(error, context),
+        ControlEvent::MalformedMessage { peer, description: context } => {
+            tracing::warn!(%peer, "rejected a malformed {context} message");
         }
-        News::Undecided(standing) => {
-            let empty = standing.refused.values().filter(|reason| **reason == Refusal::NoVote).count();
+        ControlEvent::PaxosFailed(round) => {
+            let empty = round.rejected.values().filter(|reason| **reason == PaxosRejection::NoVote).count();
             tracing::warn!(
-                silent = standing.silent.len(),
+                silent = round.unresponsive.len(),
                 empty,
                 "no majority of the owners is available to decide the next ring transition step: retrying. Start the unresponsive owners; \
                  if they are permanently lost or restarted with empty disks, see `gyre topology recover`"
             );
         }
-        News::Clock(judgement) => clocks::tell(*judgement),
-        News::PeerClock { skew, is_astray } => clocks::tell_of_peer(skew, *is_astray),
-        News::HintsClosed(target) => {
+        ControlEvent::Clock(judgement) => clocks::log_judgement(*judgement),
+        ControlEvent::PeerClock { skew, is_skewed: is_excessive } => {
+            clocks::log_peer_skew(skew, *is_excessive);
+        }
+        ControlEvent::HintsClosed(target) => {
             tracing::warn!(%target, "a node has been down for longer than hint-window: no more hints are stored for it");
         }
-        News::Exchanged { peer, moved, trouble } => {
-            let (pulled, pushed) = (moved.rows_pulled, moved.rows_pushed);
-            match trouble {
+        ControlEvent::RepairSessionEnded { peer, stats: transferred, error } => {
+            let (pulled, pushed) = (transferred.rows_pulled, transferred.rows_pushed);
+            match error {
                 None if pulled + pushed > 0 => {
                     tracing::info!(%peer, pulled, pushed, "anti-entropy has repaired differences with a peer");
                 }
                 None => tracing::debug!(%peer, "anti-entropy found no differences with a peer"),
-                Some(Trouble::PeerLost | Trouble::RingChanged) => {
-                    tracing::debug!(%peer, ?trouble, pulled, pushed, "an anti-entropy session was aborted");
+                Some(RepairError::PeerLost | RepairError::RingChanged) => {
+                    tracing::debug!(%peer, ?error, pulled, pushed, "an anti-entropy session was aborted");
                 }
-                Some(trouble) => {
-                    tracing::warn!(%peer, %trouble, pulled, pushed, "an anti-entropy session was aborted, and will be retried");
+                Some(error) => {
+                    tracing::warn!(%peer, %error, pulled, pushed, "an anti-entropy session was aborted, and will be retried");
                 }
             }
         }
-        News::PurgingHeldUp(nodes) if nodes.is_empty() => {
+        ControlEvent::GcBlocked(nodes) if nodes.is_empty() => {
             tracing::info!("tombstone GC is no longer blocked");
         }
-        News::PurgingHeldUp(nodes) => {
+        ControlEvent::GcBlocked(nodes) => {
             let nodes = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
             tracing::info!(
                 nodes,

@@ -23,7 +23,7 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::Topology;
 use gyre_storage::{Hlc, Store};
 
-use crate::error::StartError;
+use crate::error::StartupError;
 use crate::identity::{self, META_INCARNATION, META_NODE_ID};
 use crate::worker::node::{META_TOPOLOGY, Node};
 
@@ -42,10 +42,10 @@ pub struct Rejoin {
 }
 
 /// If the topology marks this node as expired, writes the rejoin file and shuts the process down.
-pub fn look(node: &Node) {
+pub fn start_if_expired(node: &Node) {
     let topology = node.topology.load_full();
     let Some(topology) = (*topology).as_ref() else { return };
-    if !node.has_lapsed_itself() || node.rejoining.swap(true, Ordering::AcqRel) {
+    if !node.is_expired() || node.rejoining.swap(true, Ordering::AcqRel) {
         return;
     }
     tracing::error!(
@@ -64,24 +64,26 @@ pub fn look(node: &Node) {
 /// before the store is opened.
 ///
 /// # Errors
-/// [`StartError`] if the directory cannot be modified, or the rejoin file is corrupt.
-pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartError> {
+/// [`StartupError`] if the directory cannot be modified, or the rejoin file is corrupt.
+pub fn prepare(dir: &Path) -> Result<Option<Rejoin>, StartupError> {
     let bytes = match fs::read(dir.join(FILE)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(unusable(dir, error)),
+        Err(error) => return Err(directory_error(dir, error)),
     };
-    let rejoin = Rejoin::decode(&bytes).ok_or_else(|| StartError::Identity {
-        what: format!(
+    let rejoin = Rejoin::decode(&bytes).ok_or_else(|| StartupError::Identity {
+        reason: format!(
             "{} is corrupt; move it and the {STORE} directory away to start this node empty",
             dir.join(FILE).display()
         ),
     })?;
-    let aside = dir.join(format!("{STORE}.lapsed-{}", rejoin.incarnation));
+    let old_store = dir.join(format!("{STORE}.lapsed-{}", rejoin.incarnation));
     // If `old_store` exists, an interrupted rejoin already moved the old store, and `store` is the new one.
-    if dir.join(STORE).exists() && !aside.exists() {
-        fs::rename(dir.join(STORE), &aside).and_then(|()| sync(dir)).map_err(|error| unusable(dir, error))?;
-        tracing::warn!("this node's previous data was moved to {}", aside.display());
+    if dir.join(STORE).exists() && !old_store.exists() {
+        fs::rename(dir.join(STORE), &old_store)
+            .and_then(|()| sync(dir))
+            .map_err(|error| directory_error(dir, error))?;
+        tracing::warn!("this node's previous data was moved to {}", old_store.display());
     }
     Ok(Some(rejoin))
 }
@@ -91,29 +93,29 @@ impl Rejoin {
         let known = topology.members.get(&node.id).map_or(0, |member| member.incarnation);
         let incarnation = node.incarnation().max(known) + 1;
         let mut topology = topology.clone();
-        topology.return_empty(node.id, incarnation);
+        topology.rejoin_empty(node.id, incarnation);
         Rejoin { node: node.id, incarnation, clock: node.clock.now(), topology }
     }
 
     /// Initializes the empty `store` with this member's identity, and removes the rejoin file.
-    pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), StartError> {
+    pub fn finish(&self, store: &Store, dir: &Path) -> Result<(), StartupError> {
         store.meta_put(META_NODE_ID, &self.node.0.to_be_bytes())?;
         // The rest of startup increments the incarnation.
         store.meta_put(META_INCARNATION, &(self.incarnation - 1).to_be_bytes())?;
         store.meta_put(META_TOPOLOGY, &self.topology.encode())?;
         store.persist_clock(self.clock)?;
         // The store is empty, so it serves no replica reads until anti-entropy has refilled it.
-        store.distrust(&identity::shared(&self.topology.plan.rings().keepers, self.node))?;
+        store.mark_incomplete(&identity::shared_slots(&self.topology.plan.rings().joint, self.node))?;
         store.sync()?;
-        fs::remove_file(dir.join(FILE)).and_then(|()| sync(dir)).map_err(|error| unusable(dir, error))
+        fs::remove_file(dir.join(FILE)).and_then(|()| sync(dir)).map_err(|error| directory_error(dir, error))
     }
 
     fn save(&self, dir: &Path) -> io::Result<()> {
-        let draft = dir.join(format!("{FILE}.new"));
-        let mut file = File::create(&draft)?;
+        let temporary = dir.join(format!("{FILE}.new"));
+        let mut file = File::create(&temporary)?;
         file.write_all(&self.encode())?;
         file.sync_all()?;
-        fs::rename(&draft, dir.join(FILE))?;
+        fs::rename(&temporary, dir.join(FILE))?;
         sync(dir)
     }
 
@@ -141,8 +143,8 @@ fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-fn unusable(dir: &Path, source: io::Error) -> StartError {
-    StartError::Directory { dir: dir.to_path_buf(), source }
+fn directory_error(dir: &Path, source: io::Error) -> StartupError {
+    StartupError::Directory { dir: dir.to_path_buf(), source }
 }
 
 #[cfg(test)]
@@ -150,12 +152,12 @@ mod tests {
     use super::*;
 
     fn rejoin() -> Rejoin {
-        let topology = Topology::form(7, "test", 3, []);
+        let topology = Topology::bootstrap(7, "test", 3, []);
         Rejoin { node: NodeId(5), incarnation: 9, clock: Hlc(77), topology }
     }
 
     #[test]
-    fn the_store_is_set_aside_once_and_nothing_is_deleted() {
+    fn the_old_store_is_moved_once_and_nothing_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         assert!(prepare(dir.path()).unwrap().is_none());
         fs::create_dir(dir.path().join(STORE)).unwrap();
@@ -163,8 +165,8 @@ mod tests {
         rejoin().save(dir.path()).unwrap();
         let read = prepare(dir.path()).unwrap().unwrap();
         assert_eq!((read.node, read.incarnation, read.clock), (NodeId(5), 9, Hlc(77)));
-        let aside = dir.path().join("store.lapsed-9");
-        assert_eq!(fs::read(aside.join("data")).unwrap(), b"old");
+        let old_store = dir.path().join("store.lapsed-9");
+        assert_eq!(fs::read(old_store.join("data")).unwrap(), b"old");
         assert!(!dir.path().join(STORE).exists());
         // After a crash during the rejoin, the new store stays in place.
         fs::create_dir(dir.path().join(STORE)).unwrap();
@@ -177,11 +179,11 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_stops_the_start() {
+    fn a_corrupt_rejoin_file_prevents_startup() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = rejoin().encode();
-        for cut in 0..bytes.len() {
-            assert!(Rejoin::decode(&bytes[..cut]).is_none());
+        for length in 0..bytes.len() {
+            assert!(Rejoin::decode(&bytes[..length]).is_none());
         }
         fs::write(dir.path().join(FILE), &bytes[..20]).unwrap();
         assert!(prepare(dir.path()).is_err());

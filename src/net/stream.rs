@@ -16,108 +16,116 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
 /// A connection. For TLS, the handshake is already complete.
-pub enum Stream {
+pub enum NetStream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 /// A connection in transit between threads.
-pub enum Moving {
+pub enum DetachedStream {
     Plain(std::net::TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
 }
 
-impl Stream {
+impl NetStream {
     /// The underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         match self {
-            Stream::Plain(socket) => socket,
-            Stream::Tls(tls) => tls.get_ref().0,
+            NetStream::Plain(socket) => socket,
+            NetStream::Tls(tls) => tls.get_ref().0,
         }
     }
 
     /// Splits the connection into read and write halves, which must stay on one thread.
-    pub fn split(self) -> (Reader, Writer) {
+    pub fn split(self) -> (StreamReader, StreamWriter) {
         match self {
-            Stream::Plain(socket) => {
+            NetStream::Plain(socket) => {
                 let (read, write) = socket.into_split();
-                (Reader::Plain(read), Writer::Plain(write))
+                (StreamReader::Plain(read), StreamWriter::Plain(write))
             }
-            Stream::Tls(tls) => {
+            NetStream::Tls(tls) => {
                 let tls = Rc::new(RefCell::new(*tls));
-                (Reader::Tls(Rc::clone(&tls)), Writer::Tls { tls, encrypted: Cell::new(0) })
+                (StreamReader::Tls(Rc::clone(&tls)), StreamWriter::Tls { tls, encrypted: Cell::new(0) })
             }
         }
     }
 
     /// Prepares the connection for transfer to another thread.
-    pub fn depart(self) -> io::Result<Moving> {
+    pub fn detach(self) -> io::Result<DetachedStream> {
         Ok(match self {
-            Stream::Plain(socket) => Moving::Plain(socket.into_std()?),
-            Stream::Tls(tls) => Moving::Tls(tls),
+            NetStream::Plain(socket) => DetachedStream::Plain(socket.into_std()?),
+            NetStream::Tls(tls) => DetachedStream::Tls(tls),
         })
     }
 }
 
-impl Moving {
+impl DetachedStream {
     /// Registers the connection with this thread's runtime.
-    pub fn arrive(self) -> io::Result<Stream> {
+    pub fn attach(self) -> io::Result<NetStream> {
         match self {
-            Moving::Plain(socket) => Ok(Stream::Plain(TcpStream::from_std(socket)?)),
-            Moving::Tls(mut tls) => {
+            DetachedStream::Plain(socket) => Ok(NetStream::Plain(TcpStream::from_std(socket)?)),
+            DetachedStream::Tls(mut tls) => {
                 // Register a duplicate descriptor here. Dropping the original deregisters it from the
                 // previous runtime.
                 let (socket, _) = tls.get_mut();
                 *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
-                Ok(Stream::Tls(tls))
+                Ok(NetStream::Tls(tls))
             }
         }
     }
 }
 
-impl AsyncRead for Stream {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+impl AsyncRead for NetStream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(socket) => Pin::new(socket).poll_read(cx, into),
-            Stream::Tls(tls) => Pin::new(tls).poll_read(cx, into),
+            NetStream::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
+            NetStream::Tls(tls) => Pin::new(tls).poll_read(cx, buffer),
         }
     }
 }
 
-impl AsyncWrite for Stream {
+impl AsyncWrite for NetStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Stream::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
-            Stream::Tls(tls) => Pin::new(tls).poll_write(cx, bytes),
+            NetStream::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
+            NetStream::Tls(tls) => Pin::new(tls).poll_write(cx, bytes),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(socket) => Pin::new(socket).poll_flush(cx),
-            Stream::Tls(tls) => Pin::new(tls).poll_flush(cx),
+            NetStream::Plain(socket) => Pin::new(socket).poll_flush(cx),
+            NetStream::Tls(tls) => Pin::new(tls).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Stream::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
-            Stream::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
+            NetStream::Plain(socket) => Pin::new(socket).poll_shutdown(cx),
+            NetStream::Tls(tls) => Pin::new(tls).poll_shutdown(cx),
         }
     }
 }
 
 /// The read half of a connection.
-pub enum Reader {
+pub enum StreamReader {
     Plain(OwnedReadHalf),
     Tls(Rc<RefCell<TlsStream<TcpStream>>>),
 }
 
-impl AsyncRead for Reader {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+impl AsyncRead for StreamReader {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Reader::Plain(socket) => Pin::new(socket).poll_read(cx, into),
-            Reader::Tls(tls) => match Pin::new(&mut *tls.borrow_mut()).poll_read(cx, into) {
+            StreamReader::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
+            StreamReader::Tls(tls) => match Pin::new(&mut *tls.borrow_mut()).poll_read(cx, buffer) {
                 // Treat a close without TLS `close_notify` as a normal EOF. Requests and frames are
                 // self-delimiting, so truncation is still detected.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -130,7 +138,7 @@ impl AsyncRead for Reader {
 }
 
 /// The non-blocking write half of a connection.
-pub enum Writer {
+pub enum StreamWriter {
     Plain(OwnedWriteHalf),
     Tls {
         tls: Rc<RefCell<TlsStream<TcpStream>>>,
@@ -140,7 +148,7 @@ pub enum Writer {
     },
 }
 
-impl Writer {
+impl StreamWriter {
     /// Writes as much of `bytes` as the socket accepts, and returns the number of bytes written.
     ///
     /// # Errors
@@ -148,15 +156,15 @@ impl Writer {
     /// more.
     pub fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Writer::Plain(socket) => socket.try_write(bytes),
-            Writer::Tls { tls, encrypted } => {
+            StreamWriter::Plain(socket) => socket.try_write(bytes),
+            StreamWriter::Tls { tls, encrypted } => {
                 let tls = &mut *tls.borrow_mut();
                 // No waker is needed: a caller that wants to wait uses `writable`.
                 let cx = &mut Context::from_waker(Waker::noop());
                 if encrypted.get() == 0 {
-                    encrypted.set(at_once(Pin::new(&mut *tls).poll_write(cx, bytes))?);
+                    encrypted.set(ready_or_would_block(Pin::new(&mut *tls).poll_write(cx, bytes))?);
                 }
-                at_once(Pin::new(tls).poll_flush(cx))?;
+                ready_or_would_block(Pin::new(tls).poll_flush(cx))?;
                 Ok(encrypted.take())
             }
         }
@@ -165,8 +173,10 @@ impl Writer {
     /// Waits until the socket is writable or has failed.
     pub async fn writable(&self) -> io::Result<()> {
         match self {
-            Writer::Plain(socket) => socket.writable().await,
-            Writer::Tls { tls, .. } => poll_fn(|cx| tls.borrow().get_ref().0.poll_write_ready(cx)).await,
+            StreamWriter::Plain(socket) => socket.writable().await,
+            StreamWriter::Tls { tls, .. } => {
+                poll_fn(|cx| tls.borrow().get_ref().0.poll_write_ready(cx)).await
+            }
         }
     }
 
@@ -174,8 +184,8 @@ impl Writer {
     pub fn close(&self) {
         // An error means that the other side closed first.
         let _ = match self {
-            Writer::Plain(socket) => SockRef::from(socket.as_ref()).shutdown(Shutdown::Both),
-            Writer::Tls { tls, .. } => {
+            StreamWriter::Plain(socket) => SockRef::from(socket.as_ref()).shutdown(Shutdown::Both),
+            StreamWriter::Tls { tls, .. } => {
                 let tls = &mut *tls.borrow_mut();
                 // Send `close_notify` if that is possible without blocking.
                 let _ = Pin::new(&mut *tls).poll_shutdown(&mut Context::from_waker(Waker::noop()));
@@ -185,7 +195,7 @@ impl Writer {
     }
 }
 
-fn at_once<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
+fn ready_or_would_block<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {
     match poll {
         Poll::Ready(result) => result,
         Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),

@@ -4,7 +4,7 @@ use crate::config::{Config, memory, peer_bind};
 use crate::worker::node::Node;
 
 /// Logs the node's identity, listening addresses, memory budget and security warnings.
-pub fn say(node: &Node) {
+pub fn log(node: &Node) {
     let config = node.config.load();
     let peers = peer_bind(&config).map_or_else(|_| String::new(), |address| address.to_string());
     tracing::info!(
@@ -22,48 +22,47 @@ pub fn say(node: &Node) {
         workers = config.workers,
         appendfsync = crate::config::table::show_fsync(&config.appendfsync),
         replication_factor = config.replication_factor,
-        formed = node.has_formed(),
+        formed = node.is_bootstrapped(),
         "starting Gyre"
     );
-    let (available, taken) = (memory::available(), config.memory_taken());
+    let (available, total) = (memory::available(), config.total_cache_bytes());
     tracing::info!(
         available_mb = available >> 20,
-        taken_mb = taken >> 20,
+        taken_mb = total >> 20,
         row_cache_mb = config.row_cache_size >> 20,
         block_cache_mb = config.block_cache_size >> 20,
         memtable_mb = config.memtable_size >> 20,
         "memory for caches and memtables"
     );
-    if taken > available {
+    if total > available {
         tracing::warn!(
             "caches and memtables may exceed the available memory: lower `memory`, or the sizes that are set explicitly"
         );
     }
-    for remark in remarks(&config) {
-        tracing::warn!("{remark}");
+    for warning in security_warnings(&config) {
+        tracing::warn!("{warning}");
     }
 }
 
 /// Warnings about the node's security configuration.
-fn remarks(config: &Config) -> Vec<String> {
-    let mut remarks = Vec::new();
-    let open = !config.bind.are_loopback() && config.requirepass.is_empty();
-    if open && config.protected_mode {
-        remarks.push(
-            "no password is set: clients from other machines are rejected (see protected-mode)".into(),
-        );
+fn security_warnings(config: &Config) -> Vec<String> {
+    let mut security_warnings = Vec::new();
+    let is_exposed = !config.bind.are_loopback() && config.requirepass.is_empty();
+    if is_exposed && config.protected_mode {
+        security_warnings
+            .push("no password is set: clients from other machines are rejected (see protected-mode)".into());
     }
-    if open && !config.protected_mode {
-        remarks.push(format!(
+    if is_exposed && !config.protected_mode {
+        security_warnings.push(format!(
             "no password is set and protected-mode is off: any client that can reach {} port {} can read and write all data",
             config.bind,
             config.client_port()
         ));
     }
-    if !config.are_peers_proven() && !config.seeds.is_empty() {
-        remarks.push("no cluster-secret is set: only nodes on this machine can be peers".into());
+    if !config.has_peer_authentication() && !config.seeds.is_empty() {
+        security_warnings.push("no cluster-secret is set: only nodes on this machine can be peers".into());
     }
-    remarks
+    security_warnings
 }
 
 #[cfg(test)]
@@ -71,18 +70,18 @@ mod tests {
     use gyre_cluster::topology::Endpoint;
 
     use super::*;
-    use crate::config::{Addresses, Secret};
+    use crate::config::{Addresses, SecretString};
 
     #[test]
-    fn remarks_name_what_is_unprotected() {
+    fn warnings_name_each_unprotected_port() {
         let loopback = Config { bind: Addresses::parse("127.0.0.1 ::1").unwrap(), ..Config::default() };
-        assert!(remarks(&loopback).is_empty());
-        assert!(remarks(&Config::default())[0].contains("rejected"));
-        let open = Config { protected_mode: false, ..Config::default() };
-        assert!(remarks(&open)[0].contains("any client"));
-        let guarded = Config { requirepass: Secret::new("p"), ..Config::default() };
-        assert!(remarks(&guarded).is_empty());
+        assert!(security_warnings(&loopback).is_empty());
+        assert!(security_warnings(&Config::default())[0].contains("rejected"));
+        let unprotected = Config { protected_mode: false, ..Config::default() };
+        assert!(security_warnings(&unprotected)[0].contains("any client"));
+        let with_password = Config { requirepass: SecretString::new("p"), ..Config::default() };
+        assert!(security_warnings(&with_password).is_empty());
         let seeds = vec![Endpoint::new("localhost", 1)];
-        assert!(remarks(&Config { seeds, ..guarded })[0].contains("cluster-secret"));
+        assert!(security_warnings(&Config { seeds, ..with_password })[0].contains("cluster-secret"));
     }
 }

@@ -9,8 +9,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
 use crate::config::table::SETTINGS;
 use crate::config::{Config, ConfigError};
-use crate::operator::status::StatusError;
-use crate::operator::status::repair::Scope;
+use crate::operator::status::CliError;
+use crate::operator::status::repair::RepairScope;
 use crate::operator::{backup, dev, import, manual, status};
 
 /// Maximum number of nodes for `gyre dev`.
@@ -44,10 +44,12 @@ pub fn run(serve: fn(Config, bool) -> Result<(), String>) -> ExitCode {
             }
             Some(("repair", matches)) => repair(matches).map_err(|error| error.to_string()),
             Some(("topology", matches)) => topology(matches).map_err(|error| error.to_string()),
-            Some(("decommission", matches)) => order(matches, &["LEAVE"]).map_err(|error| error.to_string()),
+            Some(("decommission", matches)) => {
+                change_topology(matches, &["LEAVE"]).map_err(|error| error.to_string())
+            }
             Some(("remove", matches)) => {
                 let node = matches.get_one::<String>("node").map_or("", String::as_str);
-                order(matches, &["LEAVE", node, "DEAD"]).map_err(|error| error.to_string())
+                change_topology(matches, &["LEAVE", node, "DEAD"]).map_err(|error| error.to_string())
             }
             Some(("hints", matches)) => {
                 status::hints(&target(matches), matches.get_flag("json")).map_err(|error| error.to_string())
@@ -106,8 +108,8 @@ fn config(
     Config::load(flags, variables.into_iter().map(|(name, value)| (text(name), text(value))))
 }
 
-fn dev_options(matches: &ArgMatches) -> dev::Options {
-    dev::Options {
+fn dev_options(matches: &ArgMatches) -> dev::DevOptions {
+    dev::DevOptions {
         nodes: matches.get_one("nodes").copied().unwrap_or(3),
         port: matches.get_one("port").copied().unwrap_or(6379),
         dir: matches.get_one("dir").cloned().unwrap_or_else(|| PathBuf::from(".gyre/dev")),
@@ -116,14 +118,14 @@ fn dev_options(matches: &ArgMatches) -> dev::Options {
     }
 }
 
-fn target(matches: &ArgMatches) -> status::Target {
+fn target(matches: &ArgMatches) -> status::NodeClient {
     let password = matches.get_one::<String>("password").cloned();
-    status::Target {
+    status::NodeClient {
         host: matches.get_one("host").cloned().unwrap_or_else(|| "127.0.0.1".into()),
         port: matches.get_one("port").copied().unwrap_or(6379),
         user: matches.get_one("user").cloned(),
         password: password.or_else(|| std::env::var(PASSWORD_VARIABLE).ok()),
-        tls: matches.get_flag("tls").then(|| status::Tls {
+        tls: matches.get_flag("tls").then(|| status::ClientTlsOptions {
             cacert: matches.get_one("cacert").cloned(),
             cert: matches.get_one("cert").cloned(),
             key: matches.get_one("key").cloned(),
@@ -149,10 +151,16 @@ fn command() -> Command {
             "Transfer a node's data to the other nodes and remove it from the cluster permanently",
         ))
         .subcommand(
-            ring_command("remove", "Remove a dead node and re-replicate its data from the remaining replicas")
-                .arg(Arg::new("node").value_name("NODE").required(true).help(NODE_HELP)),
+            ring_command(
+                "remove",
+                "Remove a dead node and re-replicate its data from the remaining replicas",
+            )
+            .arg(Arg::new("node").value_name("NODE").required(true).help(NODE_HELP)),
         )
-        .subcommand(client_command("hints", "Show the hints that a node holds for other nodes (hinted handoff)"))
+        .subcommand(client_command(
+            "hints",
+            "Show the hints that a node holds for other nodes (hinted handoff)",
+        ))
         .subcommand(client_command("hot", "Show the most frequently accessed keys in the cluster"))
         .subcommand(client_command("top", "Show a live view of nodes, commands, hot keys and slow commands"))
         .subcommand(repair_command())
@@ -205,9 +213,9 @@ fn server_command() -> Command {
 
 /// Formats a size in the largest unit that represents it exactly. Returns other text unchanged.
 fn in_units(text: &str) -> String {
-    let whole =
+    let in_unit =
         |unit: u64| text.parse::<u64>().ok().filter(|n| *n >= unit && n % unit == 0).map(|n| n / unit);
-    match (whole(1 << 30), whole(1 << 20)) {
+    match (in_unit(1 << 30), in_unit(1 << 20)) {
         (Some(size), _) => format!("{size}gb"),
         (None, Some(size)) => format!("{size}mb"),
         (None, None) => text.to_string(),
@@ -257,11 +265,13 @@ fn dev_command() -> Command {
 }
 
 fn status_command() -> Command {
-    client_command("status", "Show the cluster's health, and each node's state, address and share of the ring").arg(
-        Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
-            "Exit with status 0 only if every key would remain readable and writable after stopping any one node",
-        ),
+    client_command(
+        "status",
+        "Show the cluster's health, and each node's state, address and share of the ring",
     )
+    .arg(Arg::new("can-stop").long("can-stop").action(ArgAction::SetTrue).help(
+        "Exit with status 0 only if every key would remain readable and writable after stopping any one node",
+    ))
 }
 
 fn repair_command() -> Command {
@@ -301,10 +311,11 @@ fn backup_command() -> Command {
 }
 
 fn restore_command() -> Command {
-    let revive = Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
+    let allow_resurrection =
+        Arg::new("allow-resurrection").long("allow-resurrection").action(ArgAction::SetTrue);
     target_command("restore", "Restore a backup into a cluster; later writes and deletes take precedence")
         .arg(directory_argument("A backup, or a directory of backups to restore the newest one from"))
-        .arg(revive.help("Proceed even if the backup is so old that deleted keys may reappear"))
+        .arg(allow_resurrection.help("Proceed even if the backup is so old that deleted keys may reappear"))
 }
 
 fn directory_argument(help: &'static str) -> Arg {
@@ -315,14 +326,14 @@ fn directory(matches: &ArgMatches) -> PathBuf {
     matches.get_one("directory").cloned().unwrap_or_default()
 }
 
-fn repair(matches: &ArgMatches) -> Result<(), StatusError> {
+fn repair(matches: &ArgMatches) -> Result<(), CliError> {
     if let Some(("status", matches)) = matches.subcommand() {
         return status::repair::status(&target(matches), matches.get_flag("json"));
     }
     let scope = match matches.get_one("slot") {
-        Some(&slot) => Scope::Slot(slot),
-        None if matches.get_flag("all") => Scope::All,
-        None => Scope::Node,
+        Some(&slot) => RepairScope::Slot(slot),
+        None if matches.get_flag("all") => RepairScope::All,
+        None => RepairScope::Node,
     };
     status::repair::run(&target(matches), scope, matches.get_flag("json"))
 }
@@ -348,43 +359,44 @@ fn topology_command() -> Command {
         )
 }
 
-fn topology(matches: &ArgMatches) -> Result<(), StatusError> {
+fn topology(matches: &ArgMatches) -> Result<(), CliError> {
     match matches.subcommand() {
-        Some(("cancel", matches)) => order(matches, &["CANCEL"]),
+        Some(("cancel", matches)) => change_topology(matches, &["CANCEL"]),
         Some(("recover", matches)) => {
             let lost = matches.get_many::<String>("without").into_iter().flatten().map(String::as_str);
-            order(matches, &["RECOVER"].into_iter().chain(lost).collect::<Vec<_>>())
+            change_topology(matches, &["RECOVER"].into_iter().chain(lost).collect::<Vec<_>>())
         }
         Some(("set", matches)) => {
             let parts: Vec<&str> =
                 matches.get_many::<String>("parts").into_iter().flatten().map(String::as_str).collect();
-            let mut words = Vec::new();
+            let mut args = Vec::new();
             for part in parts {
                 match part.split_once('=') {
-                    Some(("rf", factor)) => words.extend(["FACTOR", factor]),
-                    Some((name, value)) => words.extend([name, value]),
-                    None => words.extend(["SET", part]),
+                    Some(("rf", factor)) => args.extend(["FACTOR", factor]),
+                    Some((name, value)) => args.extend([name, value]),
+                    None => args.extend(["SET", part]),
                 }
             }
-            order(matches, &words)
+            change_topology(matches, &args)
         }
         _ => status::topology::show(&target(matches), output(matches)),
     }
 }
 
-fn order(matches: &ArgMatches, words: &[&str]) -> Result<(), StatusError> {
-    status::topology::order(&target(matches), words, output(matches))
+fn change_topology(matches: &ArgMatches, args: &[&str]) -> Result<(), CliError> {
+    status::topology::request_change(&target(matches), args, output(matches))
 }
 
-fn output(matches: &ArgMatches) -> status::topology::Output {
-    status::topology::Output { as_json: matches.get_flag("json"), waits: matches.get_flag("wait") }
+fn output(matches: &ArgMatches) -> status::topology::OutputOptions {
+    status::topology::OutputOptions { as_json: matches.get_flag("json"), wait: matches.get_flag("wait") }
 }
 
 /// A subcommand that starts or shows a ring transition.
 fn ring_command(name: &'static str, about: &'static str) -> Command {
     let wait = Arg::new("wait").long("wait").action(ArgAction::SetTrue);
-    client_command(name, about)
-        .arg(wait.help("Wait until rebalancing has completed; on a terminal, commands that change the ring wait by default"))
+    client_command(name, about).arg(wait.help(
+        "Wait until rebalancing has completed; on a terminal, commands that change the ring wait by default",
+    ))
 }
 
 fn client_command(name: &'static str, about: &'static str) -> Command {
@@ -419,12 +431,9 @@ fn target_command(name: &'static str, about: &'static str) -> Command {
                 .value_name("NAME")
                 .help("ACL user to authenticate as; `default` if omitted"),
         )
-        .arg(
-            Arg::new("password")
-                .long("password")
-                .value_name("PASSWORD")
-                .help(format!("Password; prefer the {PASSWORD_VARIABLE} environment variable, which other users cannot see")),
-        )
+        .arg(Arg::new("password").long("password").value_name("PASSWORD").help(format!(
+            "Password; prefer the {PASSWORD_VARIABLE} environment variable, which other users cannot see"
+        )))
         .args(tls_arguments())
 }
 
@@ -478,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_flags_and_bad_values_are_refused_by_name() {
+    fn errors_name_the_unknown_flag_or_bad_value() {
         assert!(server(&["--prot", "1"]).unwrap_err().contains("--prot"));
         let error = server(&["--port", "many"]).unwrap_err();
         assert!(error.contains("--port on the command line: 'many'"), "{error}");
@@ -490,13 +499,11 @@ mod tests {
         for setting in SETTINGS {
             assert!(help.contains(&format!("--{} ", setting.name)), "{}", setting.name);
         }
-        assert!(
-            help.contains("[default: 256mb]") && help.contains("[default: number of cores minus 1]")
-        );
+        assert!(help.contains("[default: 256mb]") && help.contains("[default: number of cores minus 1]"));
     }
 
     #[test]
-    fn dev_takes_flags_for_its_nodes() {
+    fn dev_passes_extra_flags_to_its_nodes() {
         let line = ["gyre", "dev", "--nodes", "5", "--", "--log-level", "debug"];
         let matches = command().try_get_matches_from(line).unwrap();
         let options = dev_options(matches.subcommand_matches("dev").unwrap());

@@ -1,20 +1,20 @@
 //! `/metrics`: renders the Prometheus text exposition format on each scrape.
 
-use gyre_cluster::channels::ByKind;
 use gyre_cluster::coordinator::{OperationClass, Statistics};
 use gyre_cluster::evict::EvictionStatus;
-use gyre_cluster::hints::TargetStatus;
+use gyre_cluster::hints::HintTargetStatus;
 use gyre_cluster::level::Consistency;
-use gyre_cluster::purge::PurgeStatus;
+use gyre_cluster::pubsub::ByKind;
 use gyre_cluster::repair::RepairStatus;
 use gyre_cluster::sweep::SweepStatus;
-use gyre_cluster::transition::Progress;
+use gyre_cluster::tombstone_gc::GcStatus;
+use gyre_cluster::transition::TransitionProgress;
 use gyre_storage::{HintCounts, StoreStats};
 use prometheus::core::Collector;
 use prometheus::proto::{Bucket, Histogram as HistogramProto, Metric, MetricType};
 
-use self::families::{Families, float, labelled};
-use crate::client::health::{Health, Word};
+use self::families::{MetricFamilies, float, with_labels};
+use crate::client::health::{Health, HealthState};
 use crate::client::metrics::{CommandStats, Metrics};
 
 mod clock;
@@ -41,14 +41,14 @@ pub struct Gauges {
     /// Connections accepted since startup.
     pub connections_accepted: u64,
     /// Connections rejected by `maxclients` or protected mode.
-    pub connections_refused: u64,
+    pub connections_rejected: u64,
     /// Connections closed for exceeding the output buffer limit.
     pub connections_overflowed: u64,
     /// Number of channels, patterns and shard channels that this node's clients subscribe to.
     pub subscriptions: ByKind<usize>,
     /// Pub/sub messages that were dropped.
     pub messages_dropped: u64,
-    pub ring_formed: bool,
+    pub is_bootstrapped: bool,
     /// The node's health state.
     pub health: Health,
     /// Coordinator statistics, one entry per worker.
@@ -58,20 +58,20 @@ pub struct Gauges {
     /// The epoch of the ring's plan.
     pub ring_epoch: u64,
     /// This node's streaming progress during a ring transition.
-    pub ring_progress: Progress,
+    pub ring_progress: TransitionProgress,
     /// Whether the store rejects writes after a failed sync.
     pub store_poisoned: bool,
     pub clock: ClockGauges,
     pub store: StoreStats,
     pub hints: HintCounts,
     /// The nodes for which this node holds hints.
-    pub hint_targets: Vec<TargetStatus>,
+    pub hint_targets: Vec<HintTargetStatus>,
     /// Statistics of the expiry sweeper.
     pub sweeping: SweepStatus,
     pub eviction: EvictionStatus,
-    pub purging: PurgeStatus,
+    pub tombstone_gc: GcStatus,
     /// Age of the lowest GC watermark; `None` while some slot has none.
-    pub purge_horizon_seconds: Option<u64>,
+    pub gc_watermark_age_seconds: Option<u64>,
     pub repair: RepairStatus,
     /// Seconds since the least recently repaired slot completed anti-entropy.
     pub oldest_unverified_seconds: Option<u64>,
@@ -101,7 +101,7 @@ pub struct PeerGauges {
 
 /// Renders a node's metrics in the Prometheus text format.
 pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
-    let mut families = Families::default();
+    let mut families = MetricFamilies::default();
     node(&mut families, gauges);
     clients(&mut families, metrics, gauges);
     commands(&mut families, &metrics.commands_since_start());
@@ -112,48 +112,67 @@ pub fn render(metrics: &Metrics, gauges: &Gauges) -> String {
     repair::add(&mut families, &gauges.repair, gauges.oldest_unverified_seconds);
     sweeping(&mut families, &gauges.sweeping);
     eviction(&mut families, &gauges.eviction);
-    purge::add(&mut families, &gauges.purging, gauges.purge_horizon_seconds);
+    purge::add(&mut families, &gauges.tombstone_gc, gauges.gc_watermark_age_seconds);
     store::add(&mut families, &gauges.store);
     families.0.extend(prometheus::process_collector::ProcessCollector::for_self().collect());
     families.text()
 }
 
-fn node(out: &mut Families, gauges: &Gauges) {
+fn node(out: &mut MetricFamilies, gauges: &Gauges) {
     let info = [("version", gauges.version), ("node", gauges.node.as_str())];
     out.gauges("gyre_node_info", "The node's ID and version; always 1.", [(&info[..], 1)]);
     out.gauge("gyre_uptime_seconds", "Seconds since the node started.", gauges.uptime_seconds);
-    out.gauge("gyre_ring_bootstrapped", "1 once the cluster has bootstrapped.", u64::from(gauges.ring_formed));
-    let (now, help) = (gauges.health.word, "1 for the node's current health state, 0 for the others; /healthz gives the reason.");
-    let states = Word::ALL.map(|word| ([("state", word.name())], u64::from(word == now)));
+    out.gauge(
+        "gyre_ring_bootstrapped",
+        "1 once the cluster has bootstrapped.",
+        u64::from(gauges.is_bootstrapped),
+    );
+    let (current, help) = (
+        gauges.health.state,
+        "1 for the node's current health state, 0 for the others; /healthz gives the reason.",
+    );
+    let states = HealthState::ALL.map(|state| ([("state", state.name())], u64::from(state == current)));
     out.gauges("gyre_health", help, states.iter().map(|(labels, value)| (&labels[..], *value)));
-    let without = gauges.health.coverage.assigned - gauges.health.coverage.ok;
+    let without_quorum = gauges.health.coverage.assigned - gauges.health.coverage.ok;
     out.gauge(
         "gyre_slots_without_quorum",
         "Slots without a live majority of their replicas.",
-        without.into(),
+        without_quorum.into(),
     );
     out.gauge("gyre_ring_members", "Members of the ring.", gauges.ring_members);
-    out.gauge("gyre_ring_epoch", "Epoch of the ring, which increases with each step of a ring transition.", gauges.ring_epoch);
+    out.gauge(
+        "gyre_ring_epoch",
+        "Epoch of the ring, which increases with each step of a ring transition.",
+        gauges.ring_epoch,
+    );
     let (percent, bytes) = (gauges.ring_progress.percent(), gauges.ring_progress.bytes);
     out.gauge(
         "gyre_ring_streamed_percent",
         "This node's streaming progress in the current ring transition.",
         percent.into(),
     );
-    out.gauge("gyre_ring_streamed_bytes", "Bytes streamed to this node in the current ring transition.", bytes);
+    out.gauge(
+        "gyre_ring_streamed_bytes",
+        "Bytes streamed to this node in the current ring transition.",
+        bytes,
+    );
     let poisoned = u64::from(gauges.store_poisoned);
     out.gauge("gyre_store_poisoned", "1 when the store rejects writes after a failed sync.", poisoned);
 }
 
-fn clients(out: &mut Families, metrics: &Metrics, gauges: &Gauges) {
+fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     let totals = metrics.totals_since_start();
     out.gauge("gyre_client_connections", "Open client connections.", gauges.connections);
-    out.counter("gyre_client_connections_accepted_total", "Client connections accepted.", gauges.connections_accepted);
-    let refused = gauges.connections_refused;
+    out.counter(
+        "gyre_client_connections_accepted_total",
+        "Client connections accepted.",
+        gauges.connections_accepted,
+    );
+    let rejected = gauges.connections_rejected;
     out.counter(
         "gyre_client_connections_rejected_total",
         "Client connections rejected by maxclients or protected mode.",
-        refused,
+        rejected,
     );
     out.counter(
         "gyre_client_output_limit_disconnects_total",
@@ -186,7 +205,7 @@ fn clients(out: &mut Families, metrics: &Metrics, gauges: &Gauges) {
     );
 }
 
-fn commands(out: &mut Families, commands: &[CommandStats]) {
+fn commands(out: &mut MetricFamilies, commands: &[CommandStats]) {
     let used: Vec<_> = commands
         .iter()
         .filter(|command| command.calls + command.rejected > 0)
@@ -224,21 +243,26 @@ fn histogram(labels: &[(&str, &str)], command: &CommandStats) -> Metric {
         bucket
     });
     proto.set_bucket(bounds.collect());
-    let mut metric = labelled(labels);
+    let mut metric = with_labels(labels);
     metric.set_histogram(proto);
     metric
 }
 
-fn coordinators(out: &mut Families, workers: &[Statistics]) {
+fn coordinators(out: &mut MetricFamilies, workers: &[Statistics]) {
     let sum = |value: fn(&Statistics) -> u64| workers.iter().map(value).sum::<u64>();
     let mut outcomes = Vec::new();
     for class in OperationClass::ALL {
         for level in [Consistency::One, Consistency::Quorum, Consistency::All] {
             let mut counts = [("done", 0), ("unavailable", 0), ("timeout", 0), ("overloaded", 0)];
             for worker in workers {
-                let ends = worker.ends(class, level);
-                let ends = [ends.done, ends.unavailable, ends.timed_out, ends.overloaded];
-                counts.iter_mut().zip(ends).for_each(|((_, count), more)| *count += more);
+                let outcome_counts = worker.outcomes(class, level);
+                let outcome_counts = [
+                    outcome_counts.completed,
+                    outcome_counts.unavailable,
+                    outcome_counts.timed_out,
+                    outcome_counts.overloaded,
+                ];
+                counts.iter_mut().zip(outcome_counts).for_each(|((_, count), added)| *count += added);
             }
             let labels = |outcome| {
                 [("operation", class.name()), ("consistency", level_name(level)), ("outcome", outcome)]
@@ -259,7 +283,11 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
     ];
     out.counters("gyre_read_repairs_total", "Rows sent to replicas that a read found stale.", repairs);
     let retries = sum(|worker| worker.speculative_retries);
-    out.counter("gyre_speculative_retries_total", "Reads that sent a hedged request to an additional replica.", retries);
+    out.counter(
+        "gyre_speculative_retries_total",
+        "Reads that sent a hedged request to an additional replica.",
+        retries,
+    );
     let recovered = [
         (&[("decision", "commit")][..], sum(|worker| worker.recovered_commits)),
         (&[("decision", "abort")][..], sum(|worker| worker.recovered_aborts)),
@@ -269,8 +297,12 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
         "Interrupted transactions that this node has decided.",
         recovered,
     );
-    let many = sum(|worker| worker.siblings_many);
-    out.counter("gyre_sibling_warnings_total", "Writes with a causal context that left 25 or more siblings.", many);
+    let many_siblings = sum(|worker| worker.siblings_many);
+    out.counter(
+        "gyre_sibling_warnings_total",
+        "Writes with a causal context that left 25 or more siblings.",
+        many_siblings,
+    );
     let merged = sum(|worker| worker.siblings_merged);
     out.counter(
         "gyre_sibling_limit_exceeded_total",
@@ -282,49 +314,53 @@ fn coordinators(out: &mut Families, workers: &[Statistics]) {
     let forwarded = sum(|worker| worker.forwarded);
     out.counter("gyre_rmw_forwarded_total", "Read-modify-writes sent to the key's primary.", forwarded);
     out.counter("gyre_replica_requests_total", "Requests served as a replica.", sum(|worker| worker.served));
-    let stood_in = sum(|worker| worker.stood_in);
+    let fallback_writes = sum(|worker| worker.fallback_writes);
     out.counter(
         "gyre_sloppy_writes_total",
         "Rows written with fallbacks in place of replicas that were down.",
-        stood_in,
+        fallback_writes,
     );
-    let silent = sum(|worker| worker.fallen_silent);
+    let unresponsive = sum(|worker| worker.marked_unresponsive);
     out.counter(
         "gyre_peers_unresponsive_total",
         "Times that a worker began to skip a peer because its connection had stalled.",
-        silent,
+        unresponsive,
     );
-    let (overtaken, help) = (
-        sum(|worker| worker.overtaken),
+    let (superseded, help) = (
+        sum(|worker| worker.superseded_writes),
         "Writes resent with a new version because of clock skew or a concurrent read-modify-write.",
     );
-    out.counter("gyre_writes_superseded_total", help, overtaken);
+    out.counter("gyre_writes_superseded_total", help, superseded);
     out.counter(
         "gyre_rmw_retries_total",
         "Read-modify-writes retried after a compare-and-set conflict between the primary and other replicas.",
-        sum(|worker| worker.repeated),
+        sum(|worker| worker.conflict_retries),
     );
     let late = sum(|worker| worker.hints_late);
-    out.counter("gyre_write_timeout_hints_total", "Hints stored for live replicas that did not acknowledge a write.", late);
+    out.counter(
+        "gyre_write_timeout_hints_total",
+        "Hints stored for live replicas that did not acknowledge a write.",
+        late,
+    );
 }
 
-fn hints(out: &mut Families, gauges: &Gauges) {
-    let HintCounts { bytes, kept, replayed, dropped, expired, forgotten } = gauges.hints;
+fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
+    let HintCounts { bytes, stored, replayed, dropped, expired, handed_off: fallback_keys_deleted } =
+        gauges.hints;
     out.gauge("gyre_hint_bytes", "Approximate size of the stored hints.", bytes);
-    let ends = [("stored", kept), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];
-    let ends = ends.map(|(event, count)| ([("event", event)], count));
+    let events = [("stored", stored), ("replayed", replayed), ("dropped", dropped), ("expired", expired)];
+    let events = events.map(|(event, count)| ([("event", event)], count));
     out.counters(
         "gyre_hints_total",
         "Hints by event: kept (stored), replayed, dropped (not stored because of max-hint-bytes or hint-window) and expired.",
-        ends.iter().map(|(labels, count)| (&labels[..], *count)),
+        events.iter().map(|(labels, count)| (&labels[..], *count)),
     );
     let help = "Keys stored as a fallback and removed after hinted handoff.";
-    out.counter("gyre_hint_keys_removed_total", help, forgotten);
+    out.counter("gyre_hint_keys_removed_total", help, fallback_keys_deleted);
     let targets: Vec<_> =
         gauges.hint_targets.iter().map(|target| (target.target.to_string(), target)).collect();
-    let labelled: Vec<_> =
-        targets.iter().map(|(node, target)| ([("peer", node.as_str())], *target)).collect();
-    let each = |value: fn(&TargetStatus) -> u64| labelled.iter().map(move |(l, t)| (&l[..], value(t)));
+    let labeled: Vec<_> = targets.iter().map(|(node, target)| ([("peer", node.as_str())], *target)).collect();
+    let each = |value: fn(&HintTargetStatus) -> u64| labeled.iter().map(move |(l, t)| (&l[..], value(t)));
     out.gauges("gyre_hint_keys", "Keys with hints for the peer.", each(|target| target.keys));
     out.gauges(
         "gyre_hint_oldest_age_seconds",
@@ -335,20 +371,32 @@ fn hints(out: &mut Families, gauges: &Gauges) {
     out.gauges("gyre_hint_replay_keys_per_second", "Recent rate of hinted handoff to the peer.", rate);
 }
 
-fn eviction(out: &mut Families, status: &EvictionStatus) {
+fn eviction(out: &mut MetricFamilies, status: &EvictionStatus) {
     out.counter(
         "gyre_evicted_keys_total",
         "Keys that this node has evicted on behalf of all their replicas.",
         status.evicted,
     );
-    out.gauge("gyre_used_data_bytes", "Size of this node's keys and values; 0 unless max-data is set.", status.bytes);
+    out.gauge(
+        "gyre_used_data_bytes",
+        "Size of this node's keys and values; 0 unless max-data is set.",
+        status.bytes,
+    );
 }
 
-fn sweeping(out: &mut Families, status: &SweepStatus) {
+fn sweeping(out: &mut MetricFamilies, status: &SweepStatus) {
     let SweepStatus { due, swept, bytes_freed, lag_ms } = *status;
-    out.counter("gyre_expiry_sweep_due_entries_total", "Entries of the expiry index that the sweeper found due.", due);
+    out.counter(
+        "gyre_expiry_sweep_due_entries_total",
+        "Entries of the expiry index that the sweeper found due.",
+        due,
+    );
     out.counter("gyre_expiry_sweep_rows_total", "Expired rows whose values the sweeper has freed.", swept);
-    out.counter("gyre_expiry_sweep_freed_bytes_total", "Bytes of expired values that the sweeper has freed.", bytes_freed);
+    out.counter(
+        "gyre_expiry_sweep_freed_bytes_total",
+        "Bytes of expired values that the sweeper has freed.",
+        bytes_freed,
+    );
     let help =
         "Time since the oldest unswept row expired, as of the sweeper's last step; 0 if there is none.";
     out.gauge("gyre_expiry_sweep_lag_seconds", help, lag_ms / 1_000);
@@ -362,15 +410,23 @@ fn level_name(level: Consistency) -> &'static str {
     }
 }
 
-fn peers(out: &mut Families, peers: &[PeerGauges]) {
+fn peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
     let each = |value: fn(&PeerGauges) -> u64| labels.iter().map(move |(labels, p)| (&labels[..], value(p)));
     out.gauges("gyre_peer_up", "1 when the peer is connected.", each(|peer| u64::from(peer.up)));
     let phi = labels.iter().filter_map(|(labels, peer)| Some((&labels[..], peer.phi?)));
-    out.real_gauges("gyre_peer_phi", "Phi accrual suspicion level of the peer; it is marked down above phi-threshold (default 8).", phi);
+    out.float_gauges(
+        "gyre_peer_phi",
+        "Phi accrual suspicion level of the peer; it is marked down above phi-threshold (default 8).",
+        phi,
+    );
     clock::add_peers(out, peers);
     let suspicions = each(|peer| peer.suspicions);
-    out.counters("gyre_peer_suspicions_total", "Times that the failure detector marked the peer as down.", suspicions);
+    out.counters(
+        "gyre_peer_suspicions_total",
+        "Times that the failure detector marked the peer as down.",
+        suspicions,
+    );
     let queued = each(|peer| peer.queued_bytes);
     out.gauges("gyre_peer_queued_bytes", "Bytes waiting to be sent to the peer.", queued);
     out.counters("gyre_peer_sent_bytes_total", "Bytes sent to the peer.", each(|peer| peer.sent_bytes));
@@ -390,11 +446,11 @@ mod tests {
     }
 
     fn has_line(text: &str, line: &str) -> bool {
-        text.lines().any(|have| have == line)
+        text.lines().any(|actual| actual == line)
     }
 
     #[test]
-    fn the_text_shows_commands_with_their_histograms() {
+    fn commands_are_rendered_with_their_histograms() {
         let metrics = Metrics::new(1);
         let worker = metrics.worker(0);
         worker.record(command("get"), 16);
@@ -417,12 +473,12 @@ mod tests {
     }
 
     #[test]
-    fn the_text_shows_what_the_gauges_say() {
-        let mut gauges = Gauges { ring_members: 3, ring_formed: true, ..Gauges::default() };
-        (gauges.ring_progress.filled, gauges.ring_progress.slots) = (1, 4);
+    fn gauges_are_rendered_with_their_values() {
+        let mut gauges = Gauges { ring_members: 3, is_bootstrapped: true, ..Gauges::default() };
+        (gauges.ring_progress.units_done, gauges.ring_progress.units_total) = (1, 4);
         gauges.sweeping = SweepStatus { due: 9, swept: 8, bytes_freed: 7, lag_ms: 12_345 };
-        gauges.purging = PurgeStatus { keys: 21, rows: 22, ..PurgeStatus::default() };
-        gauges.purge_horizon_seconds = Some(300_000);
+        gauges.tombstone_gc = GcStatus { keys: 21, rows: 22, ..GcStatus::default() };
+        gauges.gc_watermark_age_seconds = Some(300_000);
         gauges.repair.totals.rows_received = 5;
         gauges.oldest_unverified_seconds = Some(61);
         gauges.peers.push(PeerGauges { node: "abc".into(), queued_bytes: 77, ..PeerGauges::default() });

@@ -3,23 +3,23 @@
 use std::sync::atomic::Ordering;
 
 use gyre_cluster::clock::agreement::ClockState;
-use gyre_cluster::control::Status;
+use gyre_cluster::control::ControlStatus;
 use gyre_cluster::topology::MemberState;
 
 use crate::client::commands::gyre::status::phi_of;
-use crate::client::commands::gyre::{purge, repair};
+use crate::client::commands::gyre::{repair, tombstone_gc};
 use crate::client::health;
-use crate::client::shared::Shared;
+use crate::client::shared::SharedState;
 use crate::operator::exposition::{ClockGauges, Gauges, PeerGauges, render};
 use crate::worker::node::Node;
 
 /// Renders the metrics of `node` and of its client state `shared` in the Prometheus text format.
-pub fn exposition(node: &Node, shared: &Shared) -> String {
+pub fn exposition(node: &Node, shared: &SharedState) -> String {
     render(&shared.metrics, &gauges(node, shared))
 }
 
-fn gauges(node: &Node, shared: &Shared) -> Gauges {
-    let (clients, control) = (&shared.clients, Status::clone(&node.control.load()));
+fn gauges(node: &Node, shared: &SharedState) -> Gauges {
+    let (clients, control) = (&shared.clients, ControlStatus::clone(&node.control.load()));
     let topology = node.topology.load();
     let state = |id| (**topology).as_ref().and_then(|topology| topology.state(id));
     // Omit nodes that have left the cluster: they would stay down forever and keep an alert firing.
@@ -44,11 +44,11 @@ fn gauges(node: &Node, shared: &Shared) -> Gauges {
         uptime_seconds: node.uptime().as_secs(),
         connections: clients.len() as u64,
         connections_accepted: clients.accepted.load(Ordering::Relaxed),
-        connections_refused: clients.refused.load(Ordering::Relaxed),
+        connections_rejected: clients.rejected.load(Ordering::Relaxed),
         connections_overflowed: clients.overflowed.load(Ordering::Relaxed),
         subscriptions: shared.channels.lock().counts(),
-        messages_dropped: shared.passing.dropped(),
-        ring_formed: node.has_formed(),
+        messages_dropped: shared.delivery_queues.dropped(),
+        is_bootstrapped: node.is_bootstrapped(),
         health: health::of(node),
         coordinators: node.coordinators(),
         ring_members: node.ring().members().len() as u64,
@@ -59,7 +59,7 @@ fn gauges(node: &Node, shared: &Shared) -> Gauges {
             agreed: control.clock.state == ClockState::Agreed,
             correction_us: control.clock.correction_us,
             ahead_ms: node.clock.ahead_ms(node.now().wall),
-            refusals: node.clock_refusals.load(Ordering::Relaxed),
+            rejections: node.clock_rejections.load(Ordering::Relaxed),
         },
         store: node.store.stats(),
         hints: node.store.hint_counts(),
@@ -68,8 +68,8 @@ fn gauges(node: &Node, shared: &Shared) -> Gauges {
         repair: control.repair,
         sweeping: control.sweep,
         eviction: control.eviction,
-        purging: control.purge,
-        purge_horizon_seconds: purge::horizon_seconds(node),
+        tombstone_gc: control.gc,
+        gc_watermark_age_seconds: tombstone_gc::gc_watermark_age_seconds(node),
         peers: peers.collect(),
     }
 }

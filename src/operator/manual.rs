@@ -15,9 +15,9 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 
 /// Writes the man pages and completions under `share`, such as `/usr/local/share`.
 pub fn write(command: &Command, share: &Path) -> io::Result<()> {
-    let made = |dir: &str| fs::create_dir_all(share.join(dir)).map(|()| share.join(dir));
+    let create_dir = |dir: &str| fs::create_dir_all(share.join(dir)).map(|()| share.join(dir));
     for (shell, dir) in COMPLETIONS {
-        clap_complete::generate_to(shell, &mut command.clone(), "gyre", made(dir)?)?;
+        clap_complete::generate_to(shell, &mut command.clone(), "gyre", create_dir(dir)?)?;
     }
-    clap_mangen::generate_to(command.clone(), made("man/man1")?)
+    clap_mangen::generate_to(command.clone(), create_dir("man/man1")?)
 }

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node to connect to, and the credentials to use.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub struct NodeClient {
     pub host: String,
     pub port: u16,
     /// The ACL user, if not `default`.
@@ -31,12 +31,12 @@ pub struct Target {
     /// The user's password, if any.
     pub password: Option<String>,
     /// The TLS options, if the connection uses TLS.
-    pub tls: Option<Tls>,
+    pub tls: Option<ClientTlsOptions>,
 }
 
 /// Client TLS options. The files are in PEM, as for redis-cli.
 #[derive(Clone, Debug, Default)]
-pub struct Tls {
+pub struct ClientTlsOptions {
     /// The trusted CA certificates. Defaults to the system's.
     pub cacert: Option<PathBuf>,
     pub cert: Option<PathBuf>,
@@ -45,7 +45,7 @@ pub struct Tls {
     pub is_insecure: bool,
 }
 
-impl Tls {
+impl ClientTlsOptions {
     fn certificates(&self) -> io::Result<TlsCertificates> {
         let read = |path: &Option<PathBuf>| {
             let read = |path: &PathBuf| {
@@ -64,7 +64,7 @@ impl Tls {
 
 /// An error of a CLI command that queries a node.
 #[derive(Debug, thiserror::Error)]
-pub enum StatusError {
+pub enum CliError {
     /// The node is unreachable or returned an error.
     #[error("{host}:{port}: {reason}")]
     Node { host: String, port: u16, reason: String },
@@ -73,15 +73,15 @@ pub enum StatusError {
     CannotStop { reason: String },
     /// Anti-entropy is incomplete because some replicas are down.
     #[error("the repair is incomplete, because these replicas are down: {down}")]
-    NotCompared { down: String },
+    RepairIncomplete { down: String },
     /// Writing to standard output failed.
     #[error("cannot write to standard output: {0}")]
     Output(#[from] io::Error),
 }
 
-impl Target {
+impl NodeClient {
     /// Opens a RESP3 connection to the node.
-    pub fn connect(&self) -> Result<redis::Connection, StatusError> {
+    pub fn connect(&self) -> Result<redis::Connection, CliError> {
         let mut settings =
             RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
         if let Some(user) = &self.user {
@@ -113,36 +113,36 @@ impl Target {
     }
 
     /// Targets for all nodes that this node considers up, with the same credentials and TLS options.
-    pub fn everybody(&self) -> Result<Vec<Target>, StatusError> {
-        let status = json(&self.ask(&["GYRE", "STATUS"])?);
+    pub fn live_nodes(&self) -> Result<Vec<NodeClient>, CliError> {
+        let status = json(&self.query(&["GYRE", "STATUS"])?);
         let nodes = status.get("nodes").and_then(Json::as_array).cloned().unwrap_or_default();
         let is_up = |node: &&Json| node.get("up").and_then(Json::as_bool) == Some(true);
-        Ok(nodes.iter().filter(is_up).filter_map(|node| self.other(node)).collect())
+        Ok(nodes.iter().filter(is_up).filter_map(|node| self.for_node(node)).collect())
     }
 
     /// The target for one node entry of a `GYRE STATUS` reply.
-    fn other(&self, node: &Json) -> Option<Target> {
+    fn for_node(&self, node: &Json) -> Option<NodeClient> {
         let address = field(node, "address");
         let (host, port) = address.rsplit_once(':')?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_string();
         let tls_port = node.get("tls-port").and_then(Json::as_u64).filter(|_| self.tls.is_some());
         let port = tls_port.map_or_else(|| port.parse().ok(), |port| u16::try_from(port).ok())?;
-        Some(Target { host, port, ..self.clone() })
+        Some(NodeClient { host, port, ..self.clone() })
     }
 
     /// Sends one command on a new connection and returns the reply.
-    pub fn ask(&self, words: &[&str]) -> Result<Value, StatusError> {
+    pub fn query(&self, args: &[&str]) -> Result<Value, CliError> {
         let mut command = redis::Cmd::new();
-        words.iter().for_each(|word| {
-            command.arg(*word);
+        args.iter().for_each(|arg| {
+            command.arg(*arg);
         });
         command.query(&mut self.connect()?).map_err(|error| self.error(&error))
     }
 
     /// Wraps `error` with this node's address.
-    pub fn error(&self, error: &redis::RedisError) -> StatusError {
+    pub fn error(&self, error: &redis::RedisError) -> CliError {
         let reason = explain(&error.to_string());
-        StatusError::Node { host: self.host.clone(), port: self.port, reason }
+        CliError::Node { host: self.host.clone(), port: self.port, reason }
     }
 }
 
@@ -164,31 +164,31 @@ fn explain(error: &str) -> String {
 }
 
 /// Prints the nodes of the cluster.
-pub fn status(target: &Target, as_json: bool) -> Result<(), StatusError> {
-    print(&json(&target.ask(&["GYRE", "STATUS"])?), as_json, status_text)
+pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
+    print(&json(&target.query(&["GYRE", "STATUS"])?), as_json, status_text)
 }
 
 /// Fails unless any single node can safely stop now, according to the target node.
-pub fn can_stop(target: &Target) -> Result<(), StatusError> {
-    let status = json(&target.ask(&["GYRE", "STATUS"])?);
+pub fn can_stop(target: &NodeClient) -> Result<(), CliError> {
+    let status = json(&target.query(&["GYRE", "STATUS"])?);
     if status.get("can-stop").and_then(Json::as_bool) == Some(true) {
         return Ok(());
     }
-    Err(StatusError::CannotStop { reason: field(&status, "cannot-stop-reason") })
+    Err(CliError::CannotStop { reason: field(&status, "cannot-stop-reason") })
 }
 
 /// Prints the replicas of each slot range.
-pub fn ring(target: &Target, as_json: bool) -> Result<(), StatusError> {
-    print(&json(&target.ask(&["GYRE", "RING"])?), as_json, ring_text)
+pub fn ring(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
+    print(&json(&target.query(&["GYRE", "RING"])?), as_json, ring_text)
 }
 
 /// Prints the hints that a node holds for other nodes.
-pub fn hints(target: &Target, as_json: bool) -> Result<(), StatusError> {
-    print(&json(&target.ask(&["GYRE", "HINTS"])?), as_json, hints_text)
+pub fn hints(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
+    print(&json(&target.query(&["GYRE", "HINTS"])?), as_json, hints_text)
 }
 
-fn print(answer: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), StatusError> {
-    let text = if as_json { format!("{answer:#}\n") } else { text(answer) };
+fn print(reply: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), CliError> {
+    let text = if as_json { format!("{reply:#}\n") } else { text(reply) };
     match io::stdout().lock().write_all(text.as_bytes()) {
         // `gyre ring | head`
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -243,7 +243,7 @@ fn status_text(status: &Json) -> String {
         "-" => "No other node replicates this node's data\n".to_string(),
         oldest => format!("Oldest unrepaired range: {oldest} s\n"),
     };
-    text += &purging_text(status);
+    text += &tombstone_gc_text(status);
     let warnings = status.get("warnings").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
     text += &warnings.iter().map(|warning| format!("WARNING  {}\n", plain(warning))).collect::<String>();
     text.push('\n');
@@ -264,7 +264,7 @@ fn status_text(status: &Json) -> String {
     let nodes = status.get("nodes").and_then(Json::as_array).map(Vec::as_slice).unwrap_or_default();
     let rows = nodes.iter().map(|node| {
         [
-            mark(node),
+            state_code(node),
             field(node, "address"),
             field(node, "peer-address"),
             field(node, "rack"),
@@ -286,21 +286,21 @@ fn status_text(status: &Json) -> String {
 }
 
 /// The status line on tombstone GC.
-fn purging_text(status: &Json) -> String {
+fn tombstone_gc_text(status: &Json) -> String {
     let grace = field(status, "tombstone-grace-seconds");
-    let horizon = match status.get("gc-watermark-age-seconds").and_then(Json::as_u64) {
+    let progress = match status.get("gc-watermark-age-seconds").and_then(Json::as_u64) {
         Some(seconds) => format!("purges tombstones older than {seconds} s"),
         None => "nothing purged yet".into(),
     };
-    let held_up = match field(status, "gc-blocked-by").as_str() {
+    let blocked_by = match field(status, "gc-blocked-by").as_str() {
         "-" => String::new(),
         nodes => format!("; blocked by {nodes}"),
     };
-    format!("Tombstone GC: {horizon} (tombstone-grace {grace} s){held_up}\n")
+    format!("Tombstone GC: {progress} (tombstone-grace {grace} s){blocked_by}\n")
 }
 
 /// A two-letter code in the style of Cassandra's `nodetool status`: up or down, then the node's state.
-fn mark(node: &Json) -> String {
+fn state_code(node: &Json) -> String {
     let up = if node.get("up").and_then(Json::as_bool) == Some(true) { 'U' } else { 'D' };
     match field(node, "health").as_str() {
         "failed" => return format!("{up}F"),
@@ -367,8 +367,8 @@ fn hints_text(hints: &Json) -> String {
             ["address", "keys", "bytes", "oldest-seconds", "keys-per-second", "replayed", "failures", "id"];
         let [address, keys, bytes, oldest, rate, replayed, failures, id] =
             names.map(|name| field(target, name));
-        let mark = if is_up { "U" } else { "D" }.to_string();
-        [mark, address, keys, bytes, oldest, rate, replayed, failures, id]
+        let code = if is_up { "U" } else { "D" }.to_string();
+        [code, address, keys, bytes, oldest, rate, replayed, failures, id]
     });
     text + &table(&header, rows) + "\nU up (hints are being replayed), D down.\n"
 }
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_that_have_a_known_remedy_name_it() {
+    fn well_known_errors_are_explained_with_a_remedy() {
         assert!(explain("\"NOAUTH\": HELLO must be called with …").contains("--password"));
         assert!(explain("unexpected end of file").contains("for peers"));
         assert!(explain("Resource temporarily unavailable (os error 11)").contains("in time"));
@@ -423,19 +423,19 @@ mod tests {
             node("127.0.0.1:6381", true, "joining"),
         ]);
         let warnings = Value::Array(vec![bulk("the wall clock is wrong")]);
-        let held_up = Value::Array(vec![bulk("127.0.0.1:6380")]);
+        let blocked_by = Value::Array(vec![bulk("127.0.0.1:6380")]);
         let status = map(&[
             ("cluster-name", bulk("gyre")),
             ("warnings", warnings),
             ("transition", bulk("fill: 25 %, 2 MiB copied")),
             ("nodes", nodes),
             ("gc-watermark-age-seconds", Value::Int(400_000)),
-            ("gc-blocked-by", held_up),
+            ("gc-blocked-by", blocked_by),
             ("tombstone-grace-seconds", Value::Int(259_200)),
         ]);
         let text = status_text(&json(&status));
         let line = "Tombstone GC: purges tombstones older than 400000 s (tombstone-grace 259200 s); blocked by 127.0.0.1:6380";
-        assert!(text.lines().any(|have| have == line), "{text}");
+        assert!(text.lines().any(|actual| actual == line), "{text}");
         assert!(text.contains("\nChange   fill: 25 %, 2 MiB copied\n"), "{text}");
         assert!(text.contains("\nWARNING  the wall clock is wrong\n"), "{text}");
         let lines: Vec<&str> = text.lines().collect();
@@ -475,9 +475,9 @@ mod tests {
         ]);
         let some = map(&[("bytes", Value::Int(900)), ("targets", Value::Array(vec![target]))]);
         let text = hints_text(&json(&some));
-        let words: Vec<&str> =
+        let cells: Vec<&str> =
             text.lines().find(|line| line.starts_with('U')).unwrap().split_whitespace().collect();
-        assert_eq!(words, ["U", "a:1", "12", "900", "61", "2000", "77", "0", "00ab"]);
+        assert_eq!(cells, ["U", "a:1", "12", "900", "61", "2000", "77", "0", "00ab"]);
         let none = hints_text(&json(&map(&[("targets", Value::Array(Vec::new()))])));
         assert!(none.contains("holds no hints"), "{none}");
     }
@@ -489,12 +489,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_not_there_is_named() {
+    fn a_connection_error_includes_the_address() {
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = free.local_addr().unwrap().port();
         drop(free);
-        let target = Target { host: "127.0.0.1".into(), port, user: None, password: None, tls: None };
-        let error = target.ask(&["GYRE", "STATUS"]).unwrap_err().to_string();
+        let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls: None };
+        let error = target.query(&["GYRE", "STATUS"]).unwrap_err().to_string();
         assert!(error.starts_with(&format!("127.0.0.1:{port}: ")), "{error}");
     }
 }

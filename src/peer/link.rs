@@ -9,24 +9,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gyre_cluster::frame::{FrameLimits, FrameWriter, LongMessage};
-use gyre_cluster::handshake::Peer;
+use gyre_cluster::frame::{ChunkedMessage, FrameLimits, FrameWriter};
+use gyre_cluster::handshake::AuthenticatedPeer;
 use gyre_cluster::message::{Message, RequestId};
 use gyre_cluster::node::NodeId;
-use gyre_cluster::pulse::Pulse;
+use gyre_cluster::stall::StallDetector;
 use gyre_cluster::time::MonoMicros;
 use gyre_storage::Hlc;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-use crate::net::{Sender, Sent, Writer};
-use crate::peer::operands::Operands;
+use crate::net::{SendProgress, SocketSender, StreamWriter};
+use crate::peer::shared_buffers::SharedBuffers;
 use crate::peer::table::{LinkStatistics, PeerTable};
 
 /// Queue size, in bytes, at which backpressure stops new large requests.
-const LONG_BYTES_HIGH: usize = 8 << 20;
+const LARGE_REQUEST_HIGH_WATER_BYTES: usize = 8 << 20;
 /// Queue size, in bytes, at which backpressure stops all new requests.
-const QUEUE_BYTES_HIGH: usize = 32 << 20;
+const QUEUE_HIGH_WATER_BYTES: usize = 32 << 20;
 /// Queue size, in bytes, beyond which messages are dropped. Needed because a stalled peer causes no
 /// backpressure.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
@@ -47,11 +47,11 @@ const UNSENT_BYTES_MAX: u32 = 512 << 10;
 
 /// A connection whose data stays unacknowledged this long is closed and redialed (`TCP_USER_TIMEOUT`). TCP
 /// backs off exponentially, so after a one-minute partition it could stay silent for another minute.
-const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(10);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time before TCP keepalive probes start, so that a side with nothing to send also detects a dead
 /// connection.
-const PROBE_AFTER: Duration = Duration::from_secs(5);
-const PROBE_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Assumed minimum write throughput of the storage stack.
 const STORED_BYTES_PER_SECOND: u64 = 20_000_000;
@@ -62,25 +62,27 @@ pub fn time_to_store(bytes: usize) -> Duration {
 }
 
 /// Sets the socket options of a peer connection, so that small messages can overtake large ones, and the
-/// kernel closes the connection within about [`UNACKNOWLEDGED_TIME_MAX`] if the peer vanishes.
+/// kernel closes the connection within about [`TCP_USER_TIMEOUT`] if the peer vanishes.
 ///
 /// # Errors
 /// The OS error, most likely because the peer has disconnected.
-pub fn prepare(stream: &TcpStream) -> io::Result<()> {
+pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY))?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_INTERVAL),
+    )?;
     // Other systems have only keepalive probes, which are sent only while no data is in flight.
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIME_MAX))?;
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     Ok(())
 }
 
 /// The remote end of a connection: one worker of one process of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FarEnd {
+pub struct RemoteEnd {
     pub node: NodeId,
     /// The incarnation of the remote process, which identifies it uniquely.
     pub incarnation: u64,
@@ -88,21 +90,21 @@ pub struct FarEnd {
     pub worker: u16,
 }
 
-impl FarEnd {
+impl RemoteEnd {
     /// The remote end that authenticated as `peer` in the handshake.
-    pub fn of(peer: &Peer) -> FarEnd {
-        FarEnd { node: peer.identity.node, incarnation: peer.identity.incarnation, worker: peer.worker }
+    pub fn of(peer: &AuthenticatedPeer) -> RemoteEnd {
+        RemoteEnd { node: peer.identity.node, incarnation: peer.identity.incarnation, worker: peer.worker }
     }
 }
 
 /// The send side of an inbound or outbound peer connection.
 pub struct Link {
-    far_end: FarEnd,
-    sender: Sender,
+    remote_end: RemoteEnd,
+    sender: SocketSender,
     queue: RefCell<Queue>,
     /// Whether the link is on the list of links to flush.
     dirty: Cell<bool>,
-    pulse: Cell<Pulse>,
+    stall_detector: Cell<StallDetector>,
     /// Whether the socket was full and has become writable since the last liveness check.
     has_drained: Cell<bool>,
     statistics: Arc<LinkStatistics>,
@@ -115,30 +117,30 @@ struct Queue {
     writer: FrameWriter,
     head: Vec<u8>,
     /// Messages being sent in chunks.
-    open: Vec<LongMessage<Bytes>>,
+    chunking: Vec<ChunkedMessage<Bytes>>,
     /// Messages too large for one frame that wait for chunking to start, each as its head and its large
     /// payload.
-    long: VecDeque<(Vec<u8>, Bytes)>,
+    large: VecDeque<(Vec<u8>, Bytes)>,
     /// The bytes that `chunking` and `large` count toward the queue size.
-    long_bytes: usize,
+    large_bytes: usize,
     clock: Hlc,
 }
 
 impl Link {
     /// Creates a link to `peer` with an empty queue.
-    pub fn to(peer: &Peer, write: Writer, peers: &PeerTable) -> Rc<Link> {
-        Link::new(FarEnd::of(peer), write, peers.statistics(peer.identity.node))
+    pub fn to(peer: &AuthenticatedPeer, write: StreamWriter, peers: &PeerTable) -> Rc<Link> {
+        Link::new(RemoteEnd::of(peer), write, peers.statistics(peer.identity.node))
     }
 
     /// Like [`Link::to`], but takes the remote end and statistics directly.
-    pub fn new(far_end: FarEnd, write: Writer, statistics: Arc<LinkStatistics>) -> Rc<Link> {
+    pub fn new(remote_end: RemoteEnd, write: StreamWriter, statistics: Arc<LinkStatistics>) -> Rc<Link> {
         let queue = Queue { writer: FrameWriter::new(FrameLimits::default()), ..Queue::default() };
         Rc::new(Link {
-            far_end,
-            sender: Sender::new(write),
+            remote_end,
+            sender: SocketSender::new(write),
             queue: RefCell::new(queue),
             dirty: Cell::new(false),
-            pulse: Cell::default(),
+            stall_detector: Cell::default(),
             has_drained: Cell::new(false),
             statistics,
         })
@@ -146,7 +148,7 @@ impl Link {
 
     /// Queues `message` with the timestamp `clock`. Returns `false` and drops it if the queue is full or the
     /// link is closed.
-    pub fn push(&self, message: &Message<'_>, clock: Hlc, operands: &mut Operands) -> bool {
+    pub fn push(&self, message: &Message<'_>, clock: Hlc, buffers: &mut SharedBuffers) -> bool {
         if self.sender.is_closed() {
             return false;
         }
@@ -156,13 +158,13 @@ impl Link {
         let total = queue.head.len() + message.tail().len();
         let waiting = queue.bytes();
         if waiting > 0 && waiting + total.min(COUNTED_BYTES_MAX) > QUEUE_BYTES_MAX
-            || !queue.writer.takes(total)
+            || !queue.writer.is_within_limit(total)
         {
             self.statistics.count_dropped();
             return false;
         }
-        if FrameWriter::is_long(total) {
-            queue.push_long(message, operands);
+        if FrameWriter::needs_chunks(total) {
+            queue.push_large(message, buffers);
             queue.clock = clock;
         } else {
             let parts = [&queue.head[..], message.tail()];
@@ -173,23 +175,24 @@ impl Link {
 
     /// Whether the queue is long enough to apply backpressure to large requests (`for_large`) or to all
     /// requests.
-    pub fn is_full(&self, for_long: bool) -> bool {
-        self.queue.borrow().bytes() >= if for_long { LONG_BYTES_HIGH } else { QUEUE_BYTES_HIGH }
+    pub fn is_full(&self, for_large: bool) -> bool {
+        self.queue.borrow().bytes()
+            >= if for_large { LARGE_REQUEST_HIGH_WATER_BYTES } else { QUEUE_HIGH_WATER_BYTES }
     }
 
     /// Whether any large messages are queued. Smaller ones overtake them.
-    pub fn has_long_messages(&self) -> bool {
-        self.queue.borrow().long_bytes > 0
+    pub fn has_large_messages(&self) -> bool {
+        self.queue.borrow().large_bytes > 0
     }
 
     /// Sends the queued data without blocking. A background task sends any remainder.
     pub fn flush(self: &Rc<Self>) {
         self.dirty.set(false);
-        if self.sender.waits.get() || self.sender.is_closed() {
+        if self.sender.is_blocked.get() || self.sender.is_closed() {
             return;
         }
         if !self.send() {
-            self.sender.waits.set(true);
+            self.sender.is_blocked.set(true);
             tokio::task::spawn_local(send_rest(Rc::clone(self)));
         }
     }
@@ -205,10 +208,10 @@ impl Link {
             }
             let before = queue.frames.len();
             match self.sender.send(&mut queue.frames) {
-                Ok(Sent::All) => self.statistics.add_sent(before),
-                Ok(Sent::Left(left)) => {
-                    self.statistics.add_sent(before.saturating_sub(left));
-                    self.statistics.set_queued(left + queue.long_bytes);
+                Ok(SendProgress::All) => self.statistics.add_sent(before),
+                Ok(SendProgress::Remaining(remaining)) => {
+                    self.statistics.add_sent(before.saturating_sub(remaining));
+                    self.statistics.set_queued(remaining + queue.large_bytes);
                     return false;
                 }
                 Err(_) => {
@@ -221,8 +224,8 @@ impl Link {
     }
 
     /// The remote end of the link.
-    pub fn far_end(&self) -> FarEnd {
-        self.far_end
+    pub fn remote_end(&self) -> RemoteEnd {
+        self.remote_end
     }
 
     /// Closes the connection. Its read task then ends and unregisters the link.
@@ -236,40 +239,40 @@ impl Link {
     }
 
     /// Records that data arrived from the remote end.
-    pub fn heard(&self, now: MonoMicros) {
-        self.feel(|pulse| pulse.moved(now));
+    pub fn record_progress(&self, now: MonoMicros) {
+        self.update_stall_detector(|detector| detector.record_progress(now));
     }
 
     /// Call periodically while a reply is outstanding. Returns `true` if the remote end should be pinged.
-    pub fn must_ask(&self, now: MonoMicros) -> bool {
+    pub fn should_ping(&self, now: MonoMicros) -> bool {
         if self.has_drained.take() {
-            self.heard(now);
+            self.record_progress(now);
         }
-        self.feel(|pulse| pulse.must_ask(now))
+        self.update_stall_detector(|detector| detector.should_ping(now))
     }
 
     /// Calls `visit` with each large request being sent, and the time by which it should be stored, counted
     /// from the link's last progress.
-    pub fn each_long_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
-        let (queue, moved_at) = (self.queue.borrow(), self.pulse.get().moved_at());
-        let open = queue.open.iter().map(|message| (message.head(), message.total()));
-        let waiting = queue.long.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
-        for (head, total) in open.chain(waiting) {
-            if let Some(request) = Message::question_in(head) {
-                visit(request, moved_at + time_to_store(total));
+    pub fn for_each_large_request(&self, visit: &mut impl FnMut(RequestId, MonoMicros)) {
+        let (queue, progressed_at) = (self.queue.borrow(), self.stall_detector.get().last_progress_at());
+        let chunking = queue.chunking.iter().map(|message| (message.head(), message.total()));
+        let waiting = queue.large.iter().map(|(head, tail)| (&head[..], head.len() + tail.len()));
+        for (head, total) in chunking.chain(waiting) {
+            if let Some(request) = Message::large_request_id(head) {
+                visit(request, progressed_at + time_to_store(total));
             }
         }
     }
 
     /// Since when the link has made no progress in either direction although a reply was due.
     pub fn stalled_since(&self) -> Option<MonoMicros> {
-        if self.has_drained.get() { None } else { self.pulse.get().stalled_since() }
+        if self.has_drained.get() { None } else { self.stall_detector.get().stalled_since() }
     }
 
-    fn feel<R>(&self, change: impl FnOnce(&mut Pulse) -> R) -> R {
-        let mut pulse = self.pulse.get();
-        let result = change(&mut pulse);
-        self.pulse.set(pulse);
+    fn update_stall_detector<R>(&self, change: impl FnOnce(&mut StallDetector) -> R) -> R {
+        let mut detector = self.stall_detector.get();
+        let result = change(&mut detector);
+        self.stall_detector.set(detector);
         result
     }
 
@@ -282,33 +285,33 @@ impl Link {
 impl Queue {
     /// The queue size, in bytes.
     fn bytes(&self) -> usize {
-        self.frames.len() + self.long_bytes
+        self.frames.len() + self.large_bytes
     }
 
     /// Queues a large message whose head is already encoded in `self.head`.
-    fn push_long(&mut self, message: &Message<'_>, operands: &mut Operands) {
+    fn push_large(&mut self, message: &Message<'_>, buffers: &mut SharedBuffers) {
         let tail = match message {
             Message::Found { record, .. } | Message::Repair { record, .. } => {
                 Bytes::from_owner(record.clone())
             }
-            _ => operands.share(message.tail()),
+            _ => buffers.share(message.tail()),
         };
-        self.long_bytes += counted(self.head.len() + tail.len());
-        self.long.push_back((std::mem::take(&mut self.head), tail));
+        self.large_bytes += counted(self.head.len() + tail.len());
+        self.large.push_back((std::mem::take(&mut self.head), tail));
     }
 
     /// Appends chunks of the large messages to the frames, round-robin, up to [`CHUNKED_BYTES_AHEAD`].
     fn fill(&mut self) {
         while self.frames.len() < CHUNKED_BYTES_AHEAD {
-            self.open_next();
-            if self.open.is_empty() {
+            self.start_chunking();
+            if self.chunking.is_empty() {
                 return;
             }
-            let Queue { open, writer, frames, clock, long_bytes, .. } = self;
-            open.retain_mut(|message| {
+            let Queue { chunking, writer, frames, clock, large_bytes, .. } = self;
+            chunking.retain_mut(|message| {
                 let is_last = writer.write_chunk(message, *clock, frames);
                 if is_last {
-                    *long_bytes -= counted(message.total());
+                    *large_bytes -= counted(message.total());
                 }
                 !is_last
             });
@@ -317,12 +320,12 @@ impl Queue {
 
     /// Starts chunking as many waiting large messages as the link's limits allow, skipping those that do not
     /// fit yet.
-    fn open_next(&mut self) {
+    fn start_chunking(&mut self) {
         let length = |(head, tail): &(Vec<u8>, Bytes)| head.len() + tail.len();
-        while let Some(at) = self.long.iter().position(|waiting| self.writer.has_room_for(length(waiting)))
-            && let Some((head, tail)) = self.long.remove(at)
+        while let Some(index) = self.large.iter().position(|waiting| self.writer.can_begin(length(waiting)))
+            && let Some((head, tail)) = self.large.remove(index)
         {
-            self.open.push(self.writer.begin(MESSAGE_FRAME, head, tail));
+            self.chunking.push(self.writer.begin(MESSAGE_FRAME, head, tail));
         }
     }
 }
@@ -344,5 +347,5 @@ async fn send_rest(link: Rc<Link>) {
         }
         tokio::task::yield_now().await;
     }
-    link.sender.waits.set(false);
+    link.sender.is_blocked.set(false);
 }

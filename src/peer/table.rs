@@ -55,9 +55,9 @@ struct Peer {
     /// The random instance ID of the process at the other end of those links.
     instance: u128,
     /// Number of inbound handshakes from the peer.
-    greetings: u64,
+    inbound_handshakes: u64,
     /// Send time of the latest ping that this instance has answered.
-    answered: MonoMicros,
+    last_acked_ping: MonoMicros,
     /// Whether the failure detector suspects the peer.
     is_suspected: bool,
     /// Number of times that the peer has become suspected.
@@ -73,31 +73,31 @@ impl Peer {
 
 /// All peers that this process has ever been connected to.
 pub struct PeerTable {
-    own: NodeId,
+    local_id: NodeId,
     workers: usize,
     peers: RwLock<BTreeMap<NodeId, Peer>>,
 }
 
 impl PeerTable {
     /// An empty table for node `local_id`, which has `workers` workers.
-    pub fn new(own: NodeId, workers: usize) -> PeerTable {
-        PeerTable { own, workers, peers: RwLock::default() }
+    pub fn new(local_id: NodeId, workers: usize) -> PeerTable {
+        PeerTable { local_id, workers, peers: RwLock::default() }
     }
 
     /// Whether every worker has a link to `node`, so that it can serve all clients' requests, and the failure
     /// detector does not suspect it. The local node is always up.
     pub fn is_up(&self, node: NodeId) -> bool {
-        node == self.own || self.peers.read().get(&node).is_some_and(|peer| peer.is_up(self.workers))
+        node == self.local_id || self.peers.read().get(&node).is_some_and(|peer| peer.is_up(self.workers))
     }
 
     /// Records whether the failure detector suspects `node`. Returns whether that is a change.
     pub fn set_suspected(&self, node: NodeId, is_suspected: bool) -> bool {
         let mut peers = self.peers.write();
         let peer = peers.entry(node).or_default();
-        let changes = peer.is_suspected != is_suspected;
-        peer.suspicions += u64::from(changes && is_suspected);
+        let is_changed = peer.is_suspected != is_suspected;
+        peer.suspicions += u64::from(is_changed && is_suspected);
         peer.is_suspected = is_suspected;
-        changes
+        is_changed
     }
 
     /// Number of times that `node` has become suspected since startup.
@@ -106,13 +106,13 @@ impl PeerTable {
     }
 
     /// Records an inbound handshake from `node`, which shows that it is alive.
-    pub fn greeted(&self, node: NodeId) {
-        self.peers.write().entry(node).or_default().greetings += 1;
+    pub fn record_inbound_handshake(&self, node: NodeId) {
+        self.peers.write().entry(node).or_default().inbound_handshakes += 1;
     }
 
     /// Number of inbound handshakes from `node` since startup.
-    pub fn greetings(&self, node: NodeId) -> u64 {
-        self.peers.read().get(&node).map_or(0, |peer| peer.greetings)
+    pub fn inbound_handshakes(&self, node: NodeId) -> u64 {
+        self.peers.read().get(&node).map_or(0, |peer| peer.inbound_handshakes)
     }
 
     /// The statistics of the traffic to `node`.
@@ -127,7 +127,7 @@ impl PeerTable {
         let peer = peers.entry(node).or_default();
         peer.links += 1;
         if peer.instance != instance {
-            (peer.instance, peer.answered) = (instance, MonoMicros::default());
+            (peer.instance, peer.last_acked_ping) = (instance, MonoMicros::default());
         }
         peer.links == 1
     }
@@ -142,24 +142,24 @@ impl PeerTable {
 
     /// Whether a worker has a link to a process of `node` other than `instance`, so that two processes may
     /// share one node ID.
-    pub fn is_another(&self, node: NodeId, instance: u128) -> bool {
+    pub fn has_other_instance(&self, node: NodeId, instance: u128) -> bool {
         self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.instance != instance)
     }
 
     /// Records that process `instance` of `node` has answered the ping sent at `sent_at`.
-    pub fn answered(&self, node: NodeId, instance: u128, asked_at: MonoMicros) {
+    pub fn record_pong(&self, node: NodeId, instance: u128, sent_at: MonoMicros) {
         if let Some(peer) = self.peers.write().get_mut(&node).filter(|peer| peer.instance == instance) {
-            peer.answered = peer.answered.max(asked_at);
+            peer.last_acked_ping = peer.last_acked_ping.max(sent_at);
         }
     }
 
     /// Whether the connected process of `node` has answered a ping sent after `since`.
-    pub fn answered_since(&self, node: NodeId, since: MonoMicros) -> bool {
-        self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.answered > since)
+    pub fn has_replied_since(&self, node: NodeId, since: MonoMicros) -> bool {
+        self.peers.read().get(&node).is_some_and(|peer| peer.links > 0 && peer.last_acked_ping > since)
     }
 
     /// Whether each peer is connected either to all workers or to none.
-    pub fn are_workers_even(&self) -> bool {
+    pub fn are_links_uniform(&self) -> bool {
         self.peers.read().values().all(|peer| peer.links == 0 || peer.links >= self.workers)
     }
 
@@ -181,12 +181,12 @@ mod tests {
 
     #[test]
     fn a_peer_is_up_while_every_worker_has_a_link() {
-        let (own, peer) = (NodeId(1), NodeId(2));
-        let table = PeerTable::new(own, 2);
-        assert!(table.is_up(own) && !table.is_up(peer));
+        let (local_id, peer) = (NodeId(1), NodeId(2));
+        let table = PeerTable::new(local_id, 2);
+        assert!(table.is_up(local_id) && !table.is_up(peer));
         assert!(table.connected(peer, 7), "the first link");
-        assert!(!table.is_up(peer) && !table.are_workers_even());
-        assert!(!table.connected(peer, 7) && table.are_workers_even());
+        assert!(!table.is_up(peer) && !table.are_links_uniform());
+        assert!(!table.connected(peer, 7) && table.are_links_uniform());
         assert!(table.is_up(peer) && table.all()[0].1);
         assert_eq!(table.links(), 2);
         assert!(!table.disconnected(peer));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspected_peer_is_not_up_whatever_its_links() {
+    fn a_suspected_peer_is_down_even_if_it_is_connected() {
         let table = PeerTable::new(NodeId(1), 1);
         table.connected(NodeId(2), 7);
         assert!(table.set_suspected(NodeId(2), true) && !table.set_suspected(NodeId(2), true));
@@ -206,33 +206,33 @@ mod tests {
     }
 
     #[test]
-    fn a_second_process_of_an_id_is_noticed_while_the_first_is_linked() {
+    fn a_second_process_with_the_same_id_is_detected_while_the_first_is_connected() {
         let (table, peer) = (PeerTable::new(NodeId(1), 1), NodeId(2));
-        assert!(!table.is_another(peer, 7));
+        assert!(!table.has_other_instance(peer, 7));
         table.connected(peer, 7);
-        assert!(table.is_another(peer, 8) && !table.is_another(peer, 7));
+        assert!(table.has_other_instance(peer, 8) && !table.has_other_instance(peer, 7));
         table.disconnected(peer);
-        assert!(!table.is_another(peer, 8));
+        assert!(!table.has_other_instance(peer, 8));
     }
 
     #[test]
-    fn a_process_lives_if_it_answers_what_was_asked_since() {
+    fn only_a_reply_to_a_recent_ping_proves_that_a_process_is_alive() {
         let (table, peer, at) = (PeerTable::new(NodeId(1), 1), NodeId(2), MonoMicros);
         table.connected(peer, 7);
-        table.answered(peer, 7, at(5));
-        table.answered(peer, 8, at(9));
-        assert!(table.answered_since(peer, at(4)) && !table.answered_since(peer, at(5)));
+        table.record_pong(peer, 7, at(5));
+        table.record_pong(peer, 8, at(9));
+        assert!(table.has_replied_since(peer, at(4)) && !table.has_replied_since(peer, at(5)));
         table.disconnected(peer);
-        assert!(!table.answered_since(peer, at(4)));
+        assert!(!table.has_replied_since(peer, at(4)));
         table.connected(peer, 8);
-        assert!(!table.answered_since(peer, at(4)), "the reply came from the previous process");
+        assert!(!table.has_replied_since(peer, at(4)), "the reply came from the previous process");
     }
 
     #[test]
-    fn greetings_are_counted_by_peer() {
+    fn inbound_handshakes_are_counted_per_peer() {
         let table = PeerTable::new(NodeId(1), 1);
-        table.greeted(NodeId(2));
-        table.greeted(NodeId(2));
-        assert_eq!((table.greetings(NodeId(2)), table.greetings(NodeId(3))), (2, 0));
+        table.record_inbound_handshake(NodeId(2));
+        table.record_inbound_handshake(NodeId(2));
+        assert_eq!((table.inbound_handshakes(NodeId(2)), table.inbound_handshakes(NodeId(3))), (2, 0));
     }
 }

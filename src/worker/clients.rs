@@ -10,20 +10,20 @@ use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 use gyre_cluster::time::MonoMicros;
-use gyre_cluster::tracking::{Heard, Outdated, Reader};
+use gyre_cluster::tracking::{Invalidation, TrackingClientId, WriteNotifications};
 use gyre_cluster::wire::Malformed;
 use tokio::sync::oneshot;
 
 use crate::config::Config;
-use crate::net::Moving;
-use crate::worker::{Turn, Worker};
+use crate::net::DetachedStream;
+use crate::worker::{Tick, Worker};
 
 /// One of the limited number of RESP or HTTP connections that a node admits.
 ///
 /// It is held from `accept` until the socket is closed and the last command has ended. Otherwise clients that
 /// disconnect while their commands wait could accumulate file descriptors and memory without limit.
 pub struct ClientPermit {
-    _counted: Arc<()>,
+    _guard: Arc<()>,
 }
 
 /// Counts the connections that share one limit.
@@ -33,7 +33,7 @@ pub struct ClientPermits(Arc<()>);
 impl ClientPermits {
     /// Counts one connection until the result is dropped.
     pub fn take(&self) -> ClientPermit {
-        ClientPermit { _counted: Arc::clone(&self.0) }
+        ClientPermit { _guard: Arc::clone(&self.0) }
     }
 
     /// The number of permits, including those of connections that are not served yet, and of closed ones
@@ -44,10 +44,10 @@ impl ClientPermits {
 }
 
 /// Renders the node's metrics.
-pub type Exposition = Arc<dyn Fn() -> String + Send + Sync>;
+pub type MetricsRenderer = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// The origin of a request to run commands on this worker.
-pub enum Asker {
+pub enum RequestOrigin {
     /// Another node.
     Peer { link: LinkId, request: RequestId },
     /// Another worker of this node.
@@ -57,18 +57,18 @@ pub enum Asker {
 /// A worker's client connections.
 pub trait Clients {
     /// Starts the client-related background tasks, if this worker is responsible for them.
-    fn begin(self: Rc<Self>, worker: &Rc<Worker>);
+    fn start(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Takes ownership of a new RESP connection.
-    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: Moving, permit: ClientPermit);
+    fn accept(self: Rc<Self>, worker: &Rc<Worker>, stream: DetachedStream, permit: ClientPermit);
 
     /// Takes ownership of a new HTTP connection.
     fn accept_http(
         self: Rc<Self>,
         worker: &Rc<Worker>,
-        stream: Moving,
+        stream: DetachedStream,
         permit: ClientPermit,
-        exposition: Exposition,
+        render_metrics: MetricsRenderer,
     );
 
     /// Closes the connection of client `id`.
@@ -80,15 +80,15 @@ pub trait Clients {
     /// Delivers the outcome of command `sequence` to the connection at index `connection_index`.
     fn complete(
         &self,
-        place: u32,
+        connection_index: u32,
         sequence: u32,
         outcome: &Outcome,
         receipt: Option<Receipt>,
-        turn: &mut Turn<'_>,
+        tick: &mut Tick<'_>,
     );
 
     /// Processes notifications of changed keys, for client-side caching.
-    fn hear(&self, worker: &Rc<Worker>, heard: &Heard);
+    fn keys_changed(&self, worker: &Rc<Worker>, changes: &WriteNotifications);
 
     /// Publishes the keyspace notification for a key that this node evicted.
     fn evicted(&self, worker: &Rc<Worker>, db: u8, key: &[u8]);
@@ -96,58 +96,63 @@ pub trait Clients {
     /// Sends invalidation messages for client-side cache entries to this worker's clients, in order.
     /// `changed_by` is the client that changed the keys. Returns the invalidations that are redirected to
     /// other connections.
-    fn outdate(
+    fn invalidate(
         &self,
         worker: &Rc<Worker>,
-        outdated: &[Outdated],
+        invalidations: &[Invalidation],
         changed_by: Option<u64>,
-    ) -> Vec<(Reader, Vec<Outdated>)>;
+    ) -> Vec<(TrackingClientId, Vec<Invalidation>)>;
 
     /// Sends `reader` the invalidations redirected from another client. Returns whether `reader` is still
     /// connected.
-    fn outdate_for_other(&self, worker: &Rc<Worker>, reader: Reader, outdated: &[Outdated]) -> bool;
+    fn invalidate_redirected(
+        &self,
+        worker: &Rc<Worker>,
+        reader: TrackingClientId,
+        invalidations: &[Invalidation],
+    ) -> bool;
 
     /// Notifies `reader` that the target of its invalidation redirect has disconnected.
-    fn redirect_broken(&self, worker: &Rc<Worker>, reader: Reader);
+    fn redirect_broken(&self, worker: &Rc<Worker>, reader: TrackingClientId);
 
     /// Delivers pending pub/sub messages to this worker's subscribers.
-    fn take_posts(self: Rc<Self>, worker: &Rc<Worker>);
+    fn deliver_published(self: Rc<Self>, worker: &Rc<Worker>);
 
     /// Sends this worker's subscriptions to the newly connected `peer`.
-    fn introduce(&self, turn: &mut Turn<'_>, peer: NodeId);
+    fn send_subscriptions(&self, tick: &mut Tick<'_>, peer: NodeId);
 
     /// Handles a topology change, which may change the nodes that must know this worker's subscriptions.
     fn topology_changed(&self, worker: &Rc<Worker>);
 
-    /// Handles a [pub/sub](gyre_cluster::channels) message from the node and link `from`.
+    /// Handles a [pub/sub](gyre_cluster::pubsub) message from the node and link `from`.
     ///
     /// # Errors
     /// The message is malformed.
-    fn take_step(
+    fn handle_pubsub_message(
         &self,
-        turn: &mut Turn<'_>,
+        tick: &mut Tick<'_>,
         from: (NodeId, LinkId),
         request: RequestId,
         bytes: &[u8],
     ) -> Result<(), Malformed>;
 
     /// Runs `commands` as one transaction on behalf of a client of `origin`, and sends the reply to `origin`.
-    fn run(self: Rc<Self>, worker: &Rc<Worker>, asker: Asker, commands: &[u8]);
+    fn run(self: Rc<Self>, worker: &Rc<Worker>, origin: RequestOrigin, commands: &[u8]);
 
     /// Cleans up after `link` has closed.
     fn link_closed(&self, worker: &Worker, link: LinkId);
 
     /// Starts the requests that were waiting.
-    fn resume(&self, turn: &mut Turn<'_>);
+    fn resume(&self, tick: &mut Tick<'_>);
 
     /// Whether there are requests to [resume](Clients::resume).
     fn may_resume(&self) -> bool;
 
     /// Whether any requests are held back by backpressure from the peer connections.
-    fn are_in_line(&self) -> bool;
+    fn are_backpressured(&self) -> bool;
 
     /// Releases the requests held back by backpressure, so that they can [resume](Clients::resume).
-    fn leave_line(&self);
+    fn release_backpressured(&self);
 
     /// Sends the ready replies without blocking, at the end of an event-loop iteration.
     fn flush(&self, worker: &Rc<Worker>);
@@ -156,7 +161,7 @@ pub trait Clients {
     fn close_overdue(&self, now: MonoMicros, config: &Config);
 
     /// Stops accepting new requests.
-    fn end(&self);
+    fn stop_accepting(&self);
 
     /// Whether any commands are in progress.
     fn are_busy(&self) -> bool;

@@ -3,7 +3,7 @@
 //! Keys are identified by a 64-bit hash; a collision causes needless but harmless waiting. The table is
 //! striped: each lock or unlock briefly holds one mutex, which is rarely contended.
 
-use gyre_cluster::coordinator::{Claim, Lock, LockedKey, OpId};
+use gyre_cluster::coordinator::{LockRequest, LockResult, LockedKey, OpId};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
@@ -12,45 +12,45 @@ const STRIPES: usize = 1024;
 
 /// An operation that waits for a key lock: its worker, and its ID in that worker's coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Waiter {
+pub struct LockWaiter {
     pub worker: usize,
     pub op: OpId,
 }
 
 /// The keys locked on this node, each with a FIFO queue of waiters.
-pub struct KeyLocks {
+pub struct NodeKeyLocks {
     stripes: Box<[Mutex<Stripe>]>,
 }
 
 /// The locked keys of a stripe. The first is stored inline.
-type Stripe = SmallVec<[(u64, LockedKey<Waiter>); 1]>;
+type Stripe = SmallVec<[(u64, LockedKey<LockWaiter>); 1]>;
 
-impl Default for KeyLocks {
+impl Default for NodeKeyLocks {
     fn default() -> Self {
-        KeyLocks { stripes: std::iter::repeat_with(Mutex::default).take(STRIPES).collect() }
+        NodeKeyLocks { stripes: std::iter::repeat_with(Mutex::default).take(STRIPES).collect() }
     }
 }
 
-impl KeyLocks {
+impl NodeKeyLocks {
     /// Acquires the lock of `key_hash`, or queues `waiter` if `claim` is allowed to wait.
-    pub fn lock(&self, key_hash: u64, waiter: Waiter, claim: Claim) -> Lock {
-        let Some(stripe) = self.stripe(key_hash) else { return Lock::Taken };
+    pub fn lock(&self, key_hash: u64, waiter: LockWaiter, claim: LockRequest) -> LockResult {
+        let Some(stripe) = self.stripe(key_hash) else { return LockResult::Acquired };
         let mut stripe = stripe.lock();
         if let Some((_, key)) = stripe.iter_mut().find(|(locked, _)| *locked == key_hash) {
             return key.queue(claim, waiter);
         }
         stripe.push((key_hash, LockedKey::new(claim)));
-        Lock::Taken
+        LockResult::Acquired
     }
 
     /// Releases the lock of `key_hash`. Returns the waiter that now holds it, if any.
-    pub fn unlock(&self, key_hash: u64) -> Option<Waiter> {
+    pub fn unlock(&self, key_hash: u64) -> Option<LockWaiter> {
         let mut stripe = self.stripe(key_hash)?.lock();
-        let place = stripe.iter().position(|(locked, _)| *locked == key_hash)?;
-        let (_, key) = stripe.get_mut(place)?;
-        let next = key.pass_on();
+        let position = stripe.iter().position(|(locked, _)| *locked == key_hash)?;
+        let (_, key) = stripe.get_mut(position)?;
+        let next = key.release();
         if next.is_none() {
-            stripe.swap_remove(place);
+            stripe.swap_remove(position);
         }
         next
     }
@@ -66,41 +66,42 @@ fn index(key_hash: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use gyre_cluster::coordinator::Waits;
+    use gyre_cluster::coordinator::WaitPolicy;
     use gyre_storage::Version;
 
     use super::*;
 
-    fn waiter(worker: usize) -> Waiter {
-        Waiter { worker, op: OpId::default() }
+    fn waiter(worker: usize) -> LockWaiter {
+        LockWaiter { worker, op: OpId::default() }
     }
 
-    fn is_taken(locks: &KeyLocks, key: u64, worker: usize) -> bool {
-        locks.lock(key, waiter(worker), Claim { rank: Version::ZERO, waits_for: Waits::All }) == Lock::Taken
+    fn acquires(locks: &NodeKeyLocks, key: u64, worker: usize) -> bool {
+        locks.lock(key, waiter(worker), LockRequest { rank: Version::ZERO, wait_policy: WaitPolicy::Any })
+            == LockResult::Acquired
     }
 
     #[test]
-    fn waiters_get_the_lock_in_the_order_they_came() {
-        let locks = KeyLocks::default();
-        assert!(is_taken(&locks, 7, 0));
-        assert!(!is_taken(&locks, 7, 1) && !is_taken(&locks, 7, 2));
+    fn waiters_get_the_lock_in_fifo_order() {
+        let locks = NodeKeyLocks::default();
+        assert!(acquires(&locks, 7, 0));
+        assert!(!acquires(&locks, 7, 1) && !acquires(&locks, 7, 2));
         assert_eq!(locks.unlock(7), Some(waiter(1)));
-        assert!(!is_taken(&locks, 7, 3), "the lock was handed to the next waiter");
+        assert!(!acquires(&locks, 7, 3), "the lock was handed to the next waiter");
         assert_eq!(
             [locks.unlock(7), locks.unlock(7), locks.unlock(7)],
             [Some(waiter(2)), Some(waiter(3)), None]
         );
-        assert!(is_taken(&locks, 7, 4), "free again");
+        assert!(acquires(&locks, 7, 4), "free again");
     }
 
     #[test]
     fn keys_of_one_stripe_do_not_wait_for_each_other() {
-        let locks = KeyLocks::default();
+        let locks = NodeKeyLocks::default();
         // All these keys are in stripe 0.
-        assert!((0..5).all(|key| is_taken(&locks, key, 0)));
-        assert!(!is_taken(&locks, 3, 1));
+        assert!((0..5).all(|key| acquires(&locks, key, 0)));
+        assert!(!acquires(&locks, 3, 1));
         assert_eq!([locks.unlock(0), locks.unlock(4), locks.unlock(1)], [None; 3]);
         assert_eq!(locks.unlock(3), Some(waiter(1)));
-        assert!(is_taken(&locks, 0, 2) && !is_taken(&locks, 2, 2));
+        assert!(acquires(&locks, 0, 2) && !acquires(&locks, 2, 2));
     }
 }

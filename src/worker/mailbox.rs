@@ -7,14 +7,14 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::worker::Worker;
 
 /// A task that runs on a worker between event-loop iterations.
-pub type Task = Box<dyn FnOnce(&Rc<Worker>) + Send>;
+pub type MailboxTask = Box<dyn FnOnce(&Rc<Worker>) + Send>;
 
 /// The sending side of a worker's mailbox. The channel is unbounded, but its contents are limited by
 /// `maxclients`, the number of peers and the operations in flight; each peer has only one or two anti-entropy
 /// steps outstanding.
-pub type Mailbox = UnboundedSender<Task>;
+pub type Mailbox = UnboundedSender<MailboxTask>;
 
 /// Creates a mailbox and its receiver.
-pub fn mailbox() -> (Mailbox, UnboundedReceiver<Task>) {
+pub fn mailbox() -> (Mailbox, UnboundedReceiver<MailboxTask>) {
     unbounded_channel()
 }

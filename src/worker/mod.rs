@@ -6,19 +6,19 @@
 //! committed as one batch, and each link and client socket is written once. Batches therefore grow with the
 //! load, and the request path takes no locks and crosses no threads.
 
+pub mod backpressure;
 pub mod clients;
+pub mod control_plane;
+pub mod large;
 pub mod links;
 pub mod locks;
-pub mod long;
 pub mod mailbox;
+pub mod maintenance;
 pub mod node;
-pub mod plane;
-pub mod room;
 pub mod shell;
 mod start;
-pub mod storekeeping;
-pub mod turn;
-pub mod waits;
+pub mod tick;
+pub mod wait_queues;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashSet;
@@ -36,18 +36,18 @@ use gyre_cluster::time::{MonoMicros, Now};
 use tokio::sync::{Notify, oneshot};
 
 use crate::config::Config;
+use crate::worker::backpressure::BackpressureQueue;
 use crate::worker::clients::Clients;
+use crate::worker::control_plane::ControlPlane;
 use crate::worker::node::Node;
-use crate::worker::plane::ControlPlane;
-use crate::worker::room::Line;
-use crate::worker::shell::Shell;
+use crate::worker::shell::WorkerShell;
 
 pub use shell::tag_of;
 pub use start::start;
 
 /// Timer granularity. The coordinator's deadlines may fire this late, so that under load many are handled
 /// together.
-const TICK: Duration = Duration::from_millis(5);
+const TIMER_GRANULARITY: Duration = Duration::from_millis(5);
 
 /// One worker. Confined to its thread, where tasks share it through `Rc`.
 pub struct Worker {
@@ -57,51 +57,51 @@ pub struct Worker {
     state: RefCell<State>,
     clients: Rc<dyn Clients>,
     /// Tasks held back by backpressure from the peer connections.
-    line: Line,
+    backpressure: BackpressureQueue,
     /// Wakes the task that ends event-loop iterations.
-    turn: Notify,
-    turn_is_due: Cell<bool>,
+    tick_wakeup: Notify,
+    is_tick_end_due: Cell<bool>,
     /// Wakes the coordinator's timer task if it would sleep past the next deadline.
-    ticker: Notify,
-    ticks_at: Cell<MonoMicros>,
+    timer_wakeup: Notify,
+    timer_deadline: Cell<MonoMicros>,
     /// Average duration of a disk read in the latest batch.
-    read_took: Cell<Duration>,
+    read_latency: Cell<Duration>,
     /// Members for which this worker has a dial task.
-    dialled: RefCell<HashSet<NodeId>>,
+    dialed: RefCell<HashSet<NodeId>>,
     control_plane: OnceCell<Rc<dyn ControlPlane>>,
-    is_told_to_end: Cell<bool>,
+    is_stop_requested: Cell<bool>,
 }
 
 /// A future that resolves to the outcome of an operation.
-pub struct Asked(oneshot::Receiver<(Outcome, Option<Receipt>)>);
+pub struct OutcomeFuture(oneshot::Receiver<(Outcome, Option<Receipt>)>);
 
-/// The outcome if the sender of an [`Asked`] is dropped, which happens only when the worker stops.
+/// The outcome if the sender of an [`OutcomeFuture`] is dropped, which happens only when the worker stops.
 const STOPPED: Outcome = Outcome::Failed(Failure::Overloaded);
 
-impl Asked {
+impl OutcomeFuture {
     /// Waits for the outcome of a write, and its receipt.
     pub async fn with_receipt(self) -> (Outcome, Option<Receipt>) {
         self.0.await.unwrap_or((STOPPED, Some(Receipt::UNKNOWN)))
     }
 }
 
-impl Future for Asked {
+impl Future for OutcomeFuture {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Outcome> {
-        Pin::new(&mut self.0).poll(cx).map(|ended| ended.map_or(STOPPED, |(outcome, _)| outcome))
+        Pin::new(&mut self.0).poll(cx).map(|result| result.map_or(STOPPED, |(outcome, _)| outcome))
     }
 }
 
 struct State {
     core: Coordinator,
-    shell: Shell,
+    shell: WorkerShell,
 }
 
 /// The context of one step of work within an event-loop iteration (tick).
-pub struct Turn<'a> {
+pub struct Tick<'a> {
     pub core: &'a mut Coordinator,
-    pub shell: &'a mut Shell,
+    pub shell: &'a mut WorkerShell,
     /// The time at which this step began.
     pub now: Now,
     pub worker: &'a Rc<Worker>,
@@ -114,17 +114,17 @@ impl Worker {
     pub fn new(index: usize, node: Arc<Node>, core: Coordinator, clients: Rc<dyn Clients>) -> Rc<Worker> {
         Rc::new(Worker {
             index,
-            state: RefCell::new(State { core, shell: Shell::new(index, Arc::clone(&node)) }),
+            state: RefCell::new(State { core, shell: WorkerShell::new(index, Arc::clone(&node)) }),
             clients,
-            line: Line::default(),
-            turn: Notify::new(),
-            turn_is_due: Cell::new(false),
-            ticker: Notify::new(),
-            ticks_at: Cell::new(MonoMicros(u64::MAX)),
-            read_took: Cell::new(Duration::MAX),
-            dialled: RefCell::default(),
+            backpressure: BackpressureQueue::default(),
+            tick_wakeup: Notify::new(),
+            is_tick_end_due: Cell::new(false),
+            timer_wakeup: Notify::new(),
+            timer_deadline: Cell::new(MonoMicros(u64::MAX)),
+            read_latency: Cell::new(Duration::MAX),
+            dialed: RefCell::default(),
             control_plane: OnceCell::new(),
-            is_told_to_end: Cell::new(false),
+            is_stop_requested: Cell::new(false),
             node,
         })
     }
@@ -147,8 +147,8 @@ impl Worker {
 
     /// Requests a graceful shutdown: commands in progress get a bounded time to finish, and then the worker
     /// exits.
-    pub fn end(&self) {
-        self.is_told_to_end.set(true);
+    pub fn request_stop(&self) {
+        self.is_stop_requested.set(true);
     }
 
     pub fn node(&self) -> &Arc<Node> {
@@ -166,39 +166,42 @@ impl Worker {
     }
 
     /// Runs `work` as one step of the current event-loop iteration, and schedules the end of the iteration.
-    pub fn step<R>(self: &Rc<Self>, work: impl FnOnce(&mut Turn<'_>) -> R) -> R {
-        let result = self.within_turn(work);
-        self.turn_due();
+    pub fn step<R>(self: &Rc<Self>, work: impl FnOnce(&mut Tick<'_>) -> R) -> R {
+        let result = self.within_tick(work);
+        self.schedule_tick_end();
         result
     }
 
-    fn within_turn<R>(self: &Rc<Self>, work: impl FnOnce(&mut Turn<'_>) -> R) -> R {
+    fn within_tick<R>(self: &Rc<Self>, work: impl FnOnce(&mut Tick<'_>) -> R) -> R {
         let mut state = self.state.borrow_mut();
         let State { core, shell } = &mut *state;
         let config = self.node.config.load();
-        work(&mut Turn { core, shell, now: self.now(), worker: self, node: &self.node, config: &config })
+        work(&mut Tick { core, shell, now: self.now(), worker: self, node: &self.node, config: &config })
     }
 
     /// Schedules the end of the current event-loop iteration, because there is work to do then.
-    pub fn turn_due(&self) {
-        if !self.turn_is_due.replace(true) {
-            self.turn.notify_one();
+    pub fn schedule_tick_end(&self) {
+        if !self.is_tick_end_due.replace(true) {
+            self.tick_wakeup.notify_one();
         }
     }
 
     /// Runs a read-only query on the coordinator.
-    pub fn look<R>(&self, look: impl FnOnce(&Coordinator) -> R) -> R {
-        look(&self.state.borrow().core)
+    pub fn inspect<R>(&self, inspect: impl FnOnce(&Coordinator) -> R) -> R {
+        inspect(&self.state.borrow().core)
     }
 
     /// Starts an operation on behalf of a task, and returns a future of its outcome.
-    pub fn ask(self: &Rc<Self>, start: impl FnOnce(&mut Coordinator, &mut Shell, Now, Tag)) -> Asked {
-        let outcome = self.step(|turn| {
-            let (tag, outcome) = turn.shell.task_tag();
-            start(turn.core, turn.shell, turn.now, tag);
+    pub fn execute(
+        self: &Rc<Self>,
+        start: impl FnOnce(&mut Coordinator, &mut WorkerShell, Now, Tag),
+    ) -> OutcomeFuture {
+        let outcome = self.step(|tick| {
+            let (tag, outcome) = tick.shell.task_tag();
+            start(tick.core, tick.shell, tick.now, tag);
             outcome
         });
-        Asked(outcome)
+        OutcomeFuture(outcome)
     }
 
     /// Whether this worker has a link to `peer`.
@@ -213,17 +216,16 @@ impl Worker {
 
     /// The time of the coordinator's next tick: soon if requests are held back by backpressure, or else at
     /// the next deadline. An idle coordinator also ticks periodically, to detect unresponsive peers.
-    fn next_tick(&self, now: MonoMicros) -> MonoMicros {
-        let due =
-            if self.is_anybody_in_line() { Some(now) } else { self.state.borrow().core.next_deadline() };
+    fn next_timer_deadline(&self, now: MonoMicros) -> MonoMicros {
+        let due = if self.has_backpressured() { Some(now) } else { self.state.borrow().core.next_deadline() };
         let idle = now + IDLE_TICK;
-        due.map_or(idle, |due| due.clamp(now + TICK, idle))
+        due.map_or(idle, |due| due.clamp(now + TIMER_GRANULARITY, idle))
     }
 
     /// Wakes the timer task if it would miss the next deadline by more than a tick.
-    fn wake_ticker(&self) {
-        if self.next_tick(self.now().mono) < self.ticks_at.get() {
-            self.ticker.notify_one();
+    fn wake_timer(&self) {
+        if self.next_timer_deadline(self.now().mono) < self.timer_deadline.get() {
+            self.timer_wakeup.notify_one();
         }
     }
 }

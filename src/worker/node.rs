@@ -9,10 +9,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use gyre_cluster::actor::Actor;
 use gyre_cluster::clock::HybridClock;
-use gyre_cluster::control::{Input, Status};
+use gyre_cluster::control::{ControlInput, ControlStatus};
 use gyre_cluster::coordinator::Statistics;
 use gyre_cluster::coordinator::TransactionTable;
-use gyre_cluster::gossip::{About, StoreState};
+use gyre_cluster::gossip::{NodeState, StoreHealth};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::time::{MonoMicros, Now};
@@ -22,16 +22,16 @@ use gyre_storage::{StorageError, Store, UnixMillis, Version};
 use parking_lot::Mutex;
 
 use crate::config::{Config, peer_bind};
-use crate::error::StartError;
-use crate::identity::{self, Identity};
+use crate::error::StartupError;
+use crate::identity::{self, LocalIdentity};
 use crate::peer::table::PeerTable;
-use crate::tls::Tls;
+use crate::tls::TlsState;
 use crate::worker::Worker;
-use crate::worker::locks::KeyLocks;
+use crate::worker::control_plane::ControlPlane;
+use crate::worker::locks::NodeKeyLocks;
 use crate::worker::mailbox::Mailbox;
-use crate::worker::plane::ControlPlane;
-use crate::worker::storekeeping::Announced;
-use crate::worker::waits::Waits;
+use crate::worker::maintenance::AnnouncedStoreState;
+use crate::worker::wait_queues::WaitQueues;
 
 pub(crate) const META_TOPOLOGY: &str = "topology";
 
@@ -40,14 +40,14 @@ pub struct Node {
     /// This node's ID, which is also the second part of every version that it assigns.
     pub id: NodeId,
     /// The node's incarnation history.
-    pub identity: Identity,
+    pub identity: LocalIdentity,
     /// The actor ID under which this process writes counter cells. An actor must never repeat a row of a
     /// cell, so the ID is random for each start: no earlier process has used it, even if the disk or unsynced
     /// writes were lost.
     pub actor: Actor,
     /// The writer ID for list pushes. See
-    /// [`CoordinatorConfig::pusher`](gyre_cluster::coordinator::CoordinatorConfig).
-    pub pusher: Arc<AtomicU64>,
+    /// [`CoordinatorConfig::writer_id`](gyre_cluster::coordinator::CoordinatorConfig).
+    pub writer_id: Arc<AtomicU64>,
     /// See [`CoordinatorConfig::liveness_changes`](gyre_cluster::coordinator::CoordinatorConfig).
     pub liveness_changes: Arc<AtomicU64>,
     /// This node's unfinished transactions, including those from before the last restart.
@@ -58,18 +58,18 @@ pub struct Node {
     /// The settings, replaced as a whole by CONFIG SET.
     pub config: ArcSwap<Config>,
     /// The TLS credentials.
-    pub tls: Tls,
+    pub tls: TlsState,
     pub store: Arc<Store>,
     /// The hybrid logical clock, shared so that two workers never assign the same version.
     pub clock: Arc<HybridClock>,
     /// Messages rejected because the sender's clock was too far ahead.
-    pub clock_refusals: AtomicU64,
+    pub clock_rejections: AtomicU64,
     /// The rings of the current topology. Empty until the cluster has bootstrapped.
     pub rings: ArcSwap<Rings>,
-    /// The topology, or `None` until the cluster has bootstrapped. Changed only by [`Node::install`].
+    /// The topology, or `None` until the cluster has bootstrapped. Changed only by [`Node::install_topology`].
     pub topology: ArcSwap<Option<Topology>>,
     /// The status of background activities, published by the control plane.
-    pub control: ArcSwap<Status>,
+    pub control: ArcSwap<ControlStatus>,
     /// Peer connectivity and queue statistics.
     pub peers: PeerTable,
     /// Number of connected clients, which is published by gossip.
@@ -81,11 +81,11 @@ pub struct Node {
     /// Cloned by each connection that uses client-side caching, so that the reference count tracks them.
     pub trackers: Arc<()>,
     /// Per-key locks for read-modify-writes.
-    pub locks: KeyLocks,
+    pub locks: NodeKeyLocks,
     /// Clients blocked on keys.
-    pub waits: Waits,
+    pub wait_queues: WaitQueues,
     /// Serializes the writes of large rows.
-    pub long_rows: tokio::sync::Mutex<()>,
+    pub large_row_lock: tokio::sync::Mutex<()>,
     /// Each worker's coordinator statistics, as of its last event-loop iteration.
     pub statistics: Vec<Mutex<Statistics>>,
     /// One mailbox per worker. Index 0 is the control plane's worker.
@@ -100,39 +100,39 @@ pub struct Node {
     pub stopping: AtomicBool,
     /// Set while `max-data` is reached and no key can be evicted. This node then rejects client writes that
     /// add data, but still accepts rows from peers, including tombstones.
-    pub is_overweight: AtomicBool,
+    pub is_over_limit: AtomicBool,
     /// The fatal error that is stopping the process, for the operator to fix.
-    pub given_up: OnceLock<String>,
+    pub fatal_error: OnceLock<String>,
     /// Set if the process must exit and restart with an empty store ([`crate::control::rejoin`]).
     pub rejoining: AtomicBool,
     /// The store state that was last announced.
-    pub store_announced: Announced,
+    pub announced_store_state: AnnouncedStoreState,
     /// Serializes topology changes.
-    installing: Mutex<()>,
+    topology_lock: Mutex<()>,
 }
 
 impl Node {
     /// Creates the node that owns `store`, with one mailbox per worker.
     ///
     /// # Errors
-    /// [`StartError`] if the stored metadata contradicts the settings, or cannot be read or written.
-    pub fn new(config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, StartError> {
-        let tls = Tls::new(&config)?;
-        let identity = Identity::begin(&store, config.node_id)?;
+    /// [`StartupError`] if the stored metadata contradicts the settings, or cannot be read or written.
+    pub fn new(config: Config, store: Store, mailboxes: Vec<Mailbox>) -> Result<Node, StartupError> {
+        let tls = TlsState::new(&config)?;
+        let identity = LocalIdentity::load(&store, config.node_id)?;
         let id = identity.node;
         let topology = stored_topology(&store, &config)?;
         if topology.as_ref().is_some_and(|topology| topology.state(id) == Some(MemberState::Left)) {
-            let what = "this node has left its cluster, and its data now belongs to other nodes: start it with an empty data directory";
-            return Err(StartError::Identity { what: what.into() });
+            let message = "this node has left its cluster, and its data now belongs to other nodes: start it with an empty data directory";
+            return Err(StartupError::Identity { reason: message.into() });
         }
         if let Some(topology) = &topology {
             // A crash may have occurred between storing the topology and its flush versions, and a node that
             // rejoins empty has only the topology.
-            store.set_horizons(&topology.horizons_by_database())?;
+            store.set_flush_versions(&topology.flush_versions_by_database())?;
         }
         std::thread::sleep(store.startup_delay(UnixMillis(wall_us() / 1_000)));
         let clock = HybridClock::new(config.max_clock_drift_ms);
-        clock.set_settled(false);
+        clock.set_trusted(false);
         clock.raise_to(store.clock_mark());
         // Use the local wall clock until it has been compared with the peers' clocks.
         let (started, started_at_us) = (Instant::now(), wall_us());
@@ -144,26 +144,26 @@ impl Node {
                 "this node's wall clock is behind the timestamps that it assigned before the restart"
             );
         }
-        for horizon in topology.iter().flat_map(|topology| topology.horizons.values()) {
-            clock.raise_to(horizon.hlc);
+        for flush_version in topology.iter().flat_map(|topology| topology.flush_versions.values()) {
+            clock.raise_to(flush_version.hlc);
         }
         let rings = topology.as_ref().map(|topology| topology.plan.rings()).unwrap_or_default();
         let nonce = murmur3_128(
             &[id.0.to_be_bytes(), identity.incarnation().to_be_bytes(), started_at.0.to_be_bytes()].concat(),
         );
         let transactions = TransactionTable::load(store.transaction_log()?)
-            .map_err(|_| StorageError::Damaged { what: "cannot parse the transaction log".into() })?;
+            .map_err(|_| StorageError::Corrupt { detail: "cannot parse the transaction log".into() })?;
         Ok(Node {
             id,
             transactions: Arc::new(transactions),
             identity,
             actor: Actor::new(rand::random()),
-            pusher: Arc::new(AtomicU64::new(rand::random())),
+            writer_id: Arc::new(AtomicU64::new(rand::random())),
             liveness_changes: Arc::default(),
             instance: rand::random(),
             store: Arc::new(store),
             clock: Arc::new(clock),
-            clock_refusals: AtomicU64::new(0),
+            clock_rejections: AtomicU64::new(0),
             rings: ArcSwap::from_pointee(rings),
             topology: ArcSwap::from_pointee(topology),
             control: ArcSwap::default(),
@@ -172,9 +172,9 @@ impl Node {
             has_users: AtomicBool::new(false),
             restricts_anonymous: AtomicBool::new(true),
             trackers: Arc::default(),
-            locks: KeyLocks::default(),
-            waits: Waits::default(),
-            long_rows: tokio::sync::Mutex::default(),
+            locks: NodeKeyLocks::default(),
+            wait_queues: WaitQueues::default(),
+            large_row_lock: tokio::sync::Mutex::default(),
             statistics: mailboxes.iter().map(|_| Mutex::default()).collect(),
             config: ArcSwap::from_pointee(config),
             tls,
@@ -183,11 +183,11 @@ impl Node {
             started,
             run_id: format!("{nonce:032x}{:08x}", std::process::id()),
             stopping: AtomicBool::new(false),
-            is_overweight: AtomicBool::new(false),
-            given_up: OnceLock::new(),
+            is_over_limit: AtomicBool::new(false),
+            fatal_error: OnceLock::new(),
             rejoining: AtomicBool::new(false),
-            store_announced: Announced::default(),
-            installing: Mutex::new(()),
+            announced_store_state: AnnouncedStoreState::default(),
+            topology_lock: Mutex::new(()),
         })
     }
 
@@ -198,7 +198,7 @@ impl Node {
 
     /// The current ring.
     pub fn ring(&self) -> Arc<Ring> {
-        Arc::clone(&self.rings.load().present)
+        Arc::clone(&self.rings.load().current)
     }
 
     /// The epoch in which request routing last changed; 0 before the cluster has bootstrapped.
@@ -224,21 +224,21 @@ impl Node {
 
     /// Moves to an incarnation above `incarnation`, which another process used after the data directory was
     /// copied, and publishes that in the topology. May block on disk I/O.
-    pub fn succeed(&self, incarnation: u64) -> Result<(), StorageError> {
-        self.identity.succeed(&self.store, incarnation, &self.ring())?;
-        self.install(|present| {
-            let mut topology = present?.clone();
+    pub fn advance_incarnation(&self, incarnation: u64) -> Result<(), StorageError> {
+        self.identity.advance_if_stale(&self.store, incarnation, &self.ring())?;
+        self.install_topology(|current| {
+            let mut topology = current?.clone();
             // The entry was valid when the node joined, so renewing it cannot exceed the bounds. It gets a
             // new disk ID because the node has lost the Paxos promises made since the copy.
-            let member = Member { disk: self.incarnation(), ..self.member() };
+            let member = Member { disk_id: self.incarnation(), ..self.member() };
             topology.renew(&member).ok()?.any().then_some(topology)
         })
         .map(|_| ())
     }
 
     /// Shuts the process down gracefully after a fatal error that needs an operator.
-    pub fn give_up(&self, reason: &str) {
-        if self.given_up.set(reason.to_string()).is_ok() {
+    pub fn stop_with_error(&self, reason: &str) {
+        if self.fatal_error.set(reason.to_string()).is_ok() {
             tracing::error!(reason, "stopping");
         }
         // The SIGTERM handler is installed for the life of the process, and raising the signal cannot fail.
@@ -246,14 +246,14 @@ impl Node {
     }
 
     /// Whether `member` at `incarnation` is expired: it was down for too long and has not yet rejoined empty.
-    pub fn has_lapsed(&self, member: NodeId, incarnation: u64) -> bool {
+    pub fn is_expired_member(&self, member: NodeId, incarnation: u64) -> bool {
         let topology = self.topology.load();
-        (**topology).as_ref().is_some_and(|topology| topology.has_lapsed(member, incarnation))
+        (**topology).as_ref().is_some_and(|topology| topology.is_expired(member, incarnation))
     }
 
     /// Whether requests currently skip `member` because some worker's link to it is stalled.
-    pub fn is_silent(&self, member: NodeId) -> bool {
-        self.statistics.iter().any(|worker| worker.lock().silent.contains(&member))
+    pub fn is_unresponsive(&self, member: NodeId) -> bool {
+        self.statistics.iter().any(|worker| worker.lock().unresponsive.contains(&member))
     }
 
     /// Whether `member` rejects writes of values because its disk is full.
@@ -261,21 +261,21 @@ impl Node {
         if member == self.id {
             self.store.is_full()
         } else {
-            self.says(member, |about| about.store == StoreState::Full)
+            self.gossip_matches(member, |state| state.store == StoreHealth::Full)
         }
     }
 
     /// Whether `member` has slots for which it serves no replica reads until anti-entropy has completed.
     pub fn is_incomplete(&self, member: NodeId) -> bool {
         if member == self.id {
-            return self.store.damage().incomplete_slots > 0;
+            return self.store.corruption_stats().incomplete_slots > 0;
         }
-        self.says(member, |about| about.is_incomplete)
+        self.gossip_matches(member, |state| state.is_incomplete)
     }
 
     /// Whether there is gossip state from `peer` that satisfies `predicate`.
-    fn says(&self, peer: NodeId, is_so: impl Fn(&About) -> bool) -> bool {
-        self.control.load().peer(peer).and_then(|view| view.about.as_ref()).is_some_and(is_so)
+    fn gossip_matches(&self, peer: NodeId, predicate: impl Fn(&NodeState) -> bool) -> bool {
+        self.control.load().peer(peer).and_then(|view| view.node_state.as_ref()).is_some_and(predicate)
     }
 
     /// Whether this node has permanently left the cluster.
@@ -285,8 +285,8 @@ impl Node {
     }
 
     /// Whether this node is an expired member, and so must rejoin empty.
-    pub fn has_lapsed_itself(&self) -> bool {
-        self.has_lapsed(self.id, self.incarnation())
+    pub fn is_expired(&self) -> bool {
+        self.is_expired_member(self.id, self.incarnation())
     }
 
     /// This node's own entry for the topology.
@@ -295,13 +295,13 @@ impl Node {
         let host = |announced: &Option<String>, bound| announced.clone().unwrap_or_else(|| host_of(bound));
         // Protected mode would reject remote clients, so advertise an address that local clients can use.
         let is_local = config.protected_mode && config.requirepass.is_empty();
-        let client_bind = if is_local { config.bind.inner() } else { config.bind.outer() };
-        let peer_bind = peer_bind(&config).map_or(client_bind, |addresses| addresses.outer());
+        let client_bind = if is_local { config.bind.local_ip() } else { config.bind.remote_ip() };
+        let peer_bind = peer_bind(&config).map_or(client_bind, |addresses| addresses.remote_ip());
         Member {
             id: self.id,
             incarnation: self.incarnation(),
             revision: 0,
-            disk: 0,
+            disk_id: 0,
             client_addr: Endpoint::new(
                 host(&config.announce_host, client_bind),
                 config.announce_port.unwrap_or(config.client_port()),
@@ -323,7 +323,7 @@ impl Node {
     }
 
     /// Whether this node belongs to a bootstrapped cluster.
-    pub fn has_formed(&self) -> bool {
+    pub fn is_bootstrapped(&self) -> bool {
         self.topology.load().is_some()
     }
 
@@ -334,30 +334,30 @@ impl Node {
     ///
     /// # Errors
     /// [`StorageError`] if the topology cannot be stored. It is then not published.
-    pub fn install(
+    pub fn install_topology(
         &self,
         change: impl FnOnce(Option<&Topology>) -> Option<Topology>,
     ) -> Result<bool, StorageError> {
-        let _exclusive = self.installing.lock();
-        let present = self.topology.load_full();
-        let Some(topology) = change((*present).as_ref()) else { return Ok(false) };
-        let rings = match &*present {
+        let _exclusive = self.topology_lock.lock();
+        let current = self.topology.load_full();
+        let Some(topology) = change((*current).as_ref()) else { return Ok(false) };
+        let rings = match &*current {
             // Reuse the rings if the plan is unchanged, as after FLUSHDB or a restart: building them is slow
             // in a large cluster.
-            Some(present) if present.plan == topology.plan => self.rings.load_full(),
+            Some(current) if current.plan == topology.plan => self.rings.load_full(),
             _ => Arc::new(topology.plan.rings()),
         };
-        if let Some(present) = &*present
-            && present.plan.era() != topology.plan.era()
+        if let Some(current) = &*current
+            && current.plan.era() != topology.plan.era()
         {
             // A forced recovery skips streaming, so the newly owned slots serve no replica reads until
             // anti-entropy has completed.
-            let mut fresh = identity::shared(&rings.keepers, self.id);
-            fresh.subtract(&identity::shared(&self.rings.load().present, self.id));
-            self.store.distrust(&fresh)?;
+            let mut new_slots = identity::shared_slots(&rings.joint, self.id);
+            new_slots.subtract(&identity::shared_slots(&self.rings.load().current, self.id));
+            self.store.mark_incomplete(&new_slots)?;
         }
         self.store.meta_put(META_TOPOLOGY, &topology.encode())?;
-        self.store.set_horizons(&topology.horizons_by_database())?;
+        self.store.set_flush_versions(&topology.flush_versions_by_database())?;
         self.rings.store(rings);
         self.topology.store(Arc::new(Some(topology)));
         self.on_every_worker(Worker::topology_changed);
@@ -366,22 +366,22 @@ impl Node {
 
     /// Merges a peer's topology into this node's.
     pub fn merge_topology(&self, from: NodeId, bytes: &[u8]) {
-        let theirs = match Topology::decode(bytes) {
-            Ok(theirs) => theirs,
+        let received = match Topology::decode(bytes) {
+            Ok(received) => received,
             Err(error) => return tracing::warn!(peer = %from, %error, "rejected a peer's topology"),
         };
-        let mut refused: Option<TopologyError> = None;
-        let merged = self.install(|ours| {
-            let mut merged = ours?.clone();
-            match merged.merge(&theirs) {
+        let mut merge_error: Option<TopologyError> = None;
+        let merged = self.install_topology(|current| {
+            let mut merged = current?.clone();
+            match merged.merge(&received) {
                 Ok(changed) => changed.any().then_some(merged),
                 Err(error) => {
-                    refused = Some(error);
+                    merge_error = Some(error);
                     None
                 }
             }
         });
-        if let Some(error) = refused {
+        if let Some(error) = merge_error {
             tracing::error!(peer = %from, %error, "rejected a peer's topology");
         }
         if let Err(error) = merged {
@@ -416,16 +416,16 @@ impl Node {
     }
 
     /// Sends an input to the control plane.
-    pub fn tell_control(&self, input: Input) {
-        self.on_control_plane(|plane| plane.take(input));
+    pub fn notify_control(&self, input: ControlInput) {
+        self.on_control_plane(|plane| plane.handle(input));
     }
 
     /// Raises the flush version of `databases` to at least `version`. It is persisted, and recorded in the
     /// topology so that it also reaches nodes that are currently down.
-    pub fn raise_horizons(&self, databases: Databases, version: Version) -> Result<(), StorageError> {
-        self.install(|present| {
-            let mut topology = present?.clone();
-            topology.raise_horizons(databases, version);
+    pub fn raise_flush_versions(&self, databases: Databases, version: Version) -> Result<(), StorageError> {
+        self.install_topology(|current| {
+            let mut topology = current?.clone();
+            topology.raise_flush_versions(databases, version);
             Some(topology)
         })
         .map(|_| ())
@@ -451,14 +451,14 @@ fn host_of(bind: IpAddr) -> String {
     picked.map_or_else(|_| Ipv4Addr::LOCALHOST.to_string(), |address| address.ip().to_string())
 }
 
-fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, StartError> {
+fn stored_topology(store: &Store, config: &Config) -> Result<Option<Topology>, StartupError> {
     let Some(bytes) = store.meta_get(META_TOPOLOGY)? else { return Ok(None) };
-    let topology = Topology::decode(&bytes).map_err(|error| StartError::Identity {
-        what: format!("cannot parse the stored topology: {error}"),
+    let topology = Topology::decode(&bytes).map_err(|error| StartupError::Identity {
+        reason: format!("cannot parse the stored topology: {error}"),
     })?;
     if topology.cluster_name != config.cluster_name {
-        return Err(StartError::Identity {
-            what: format!(
+        return Err(StartupError::Identity {
+            reason: format!(
                 "`cluster-name` is \"{}\", but the data directory belongs to cluster \"{}\"",
                 config.cluster_name, topology.cluster_name
             ),
@@ -475,15 +475,15 @@ mod tests {
     use crate::worker::mailbox::mailbox;
 
     #[test]
-    fn a_flush_that_a_crash_has_cut_short_is_in_force_after_the_start() {
+    fn a_flush_interrupted_by_a_crash_takes_effect_after_the_restart() {
         let config = Config { workers: 1, ..Config::default() };
-        let horizon = Version { hlc: Hlc(7), node: 1 };
-        let mut topology = Topology::form(1, &config.cluster_name, 3, []);
-        topology.raise_horizon(2, horizon);
+        let flush_version = Version { hlc: Hlc(7), node: 1 };
+        let mut topology = Topology::bootstrap(1, &config.cluster_name, 3, []);
+        topology.raise_flush_version(2, flush_version);
         let store = Store::in_memory();
         store.meta_put(META_TOPOLOGY, &topology.encode()).unwrap();
         let node = Node::new(config, store, vec![mailbox().0]).unwrap();
-        assert_eq!(node.store.horizon(2), horizon);
-        assert!(node.clock.now() >= horizon.hlc);
+        assert_eq!(node.store.flush_version(2), flush_version);
+        assert!(node.clock.now() >= flush_version.hlc);
     }
 }

@@ -2,19 +2,19 @@
 //! to deliver.
 //!
 //! Nothing here blocks. The coordinator's effects are buffered, and the worker executes them at the end of
-//! the event-loop iteration ([`super::Worker::end_turn`]).
+//! the event-loop iteration ([`super::Worker::end_tick`]).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gyre_cluster::coordinator::{self, Claim, LinkId, Lock, OpId, PeerAnswer, Tag, Ticket};
+use gyre_cluster::coordinator::{self, LinkId, LockRequest, LockResult, OpId, PeerReplyKind, Tag, Ticket};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{Message, ScanRange};
-use gyre_cluster::modify::Crowd;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
+use gyre_cluster::rmw::SiblingAlert;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
 use gyre_storage::{Batch, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, Version};
@@ -22,8 +22,8 @@ use slab::Slab;
 use tokio::sync::oneshot;
 
 use crate::peer::outbox::Outboxes;
-use crate::worker::locks::Waiter;
-use crate::worker::long::{LONG_BYTES, LongRow};
+use crate::worker::large::{LARGE_VALUE_BYTES, LargeRow};
+use crate::worker::locks::LockWaiter;
 use crate::worker::node::Node;
 
 /// Tags with this bit set belong to tasks; all others identify commands of sessions.
@@ -46,21 +46,21 @@ pub fn session_of(tag: Tag) -> Option<(u32, u32)> {
 /// Number of read-modify-writes after which an event-loop iteration ends early. Each takes two hops: to the
 /// primary, then to the other replicas. With unbounded iterations the nodes would work in lockstep; shorter
 /// ones let the hops overlap.
-const MODIFIES_MAX: usize = 32;
+const RMWS_PER_TICK_MAX: usize = 32;
 /// Maximum number of bytes of a key that appear in the log.
 const LOGGED_KEY_BYTES_MAX: usize = 128;
 /// Minimum interval, per worker, between log lines that a client can trigger at will.
-const LINE_EVERY: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A rate limiter for log lines.
 #[derive(Debug, Default)]
-pub struct Pace(Option<Instant>);
+pub struct LogLimiter(Option<Instant>);
 
-impl Pace {
+impl LogLimiter {
     /// Whether a line may be logged now.
-    pub fn may_pass(&mut self) -> bool {
+    pub fn allow(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = self.0.is_none_or(|last| now.duration_since(last) >= LINE_EVERY);
+        let is_due = self.0.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL);
         if is_due {
             self.0 = Some(now);
         }
@@ -70,7 +70,7 @@ impl Pace {
 
 /// The immediate result of a local read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum LocalReadResult {
     /// There was no local read.
     Nothing,
     /// A record of this many bytes was found in memory.
@@ -88,39 +88,39 @@ pub struct DiskRead {
 
 /// An entry of the current write batch.
 #[derive(Clone, Copy, Debug)]
-pub struct Applying {
+pub struct BatchEntry {
     /// The coordinator's handle for the write.
     pub ticket: Ticket,
     /// For a string or a tombstone: the key's hash and the row's timestamp.
     pub string: Option<(u64, Hlc)>,
 }
 
-impl Applying {
+impl BatchEntry {
     /// An entry that is not a row, and that no operation waits for.
-    const REST: Applying = Applying { ticket: Ticket::Nobody, string: None };
+    const UNTRACKED: BatchEntry = BatchEntry { ticket: Ticket::Ignored, string: None };
 
-    fn row(ticket: Ticket, row: &Row<'_>) -> Applying {
+    fn row(ticket: Ticket, row: &Row<'_>) -> BatchEntry {
         let string = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        Applying { ticket, string }
+        BatchEntry { ticket, string }
     }
 }
 
 /// The buffered effects of one worker's coordinator. See the module documentation.
-pub struct Shell {
+pub struct WorkerShell {
     worker: usize,
     node: Arc<Node>,
     /// The rows of this event-loop iteration.
     pub batch: Batch,
     /// One entry for each row and hint in the batch, identifying the operation to notify.
-    pub applying: Vec<Applying>,
+    pub batch_entries: Vec<BatchEntry>,
     /// Outcomes to deliver to sessions, each with its connection index and command sequence number.
     pub finished: Vec<((u32, u32), Outcome, Option<Receipt>)>,
     /// Operations of this worker that have been granted the lock that they waited for.
     pub locked: Vec<(OpId, u64)>,
     /// Number of read-modify-writes that this iteration has started locally or forwarded to their primaries.
-    modifies: usize,
+    rmws: usize,
     /// The result of the latest local read.
-    pub found: Found,
+    pub last_read: LocalReadResult,
     /// Reads that could not be served from memory.
     pub disk_reads: Vec<DiskRead>,
     /// Pending scans of local keys.
@@ -128,37 +128,37 @@ pub struct Shell {
     /// Slots whose local keys are to be counted.
     pub counts: Vec<(Ticket, SlotSet)>,
     /// Large rows to store.
-    pub long_rows: Vec<LongRow>,
+    pub large_rows: Vec<LargeRow>,
     /// Large transaction log entries, each in its own batch.
-    pub long_log_entries: Vec<(Ticket, Batch)>,
+    pub large_log_entries: Vec<(Ticket, Batch)>,
     /// Flush versions to persist.
-    pub horizons: Vec<(Ticket, Databases, Version)>,
+    pub flush_versions: Vec<(Ticket, Databases, Version)>,
     /// The send queues to peers.
     pub outboxes: Outboxes,
     tasks: Slab<oneshot::Sender<(Outcome, Option<Receipt>)>>,
-    crowd_lines: Pace,
+    sibling_log_limiter: LogLimiter,
 }
 
-impl Shell {
+impl WorkerShell {
     /// Creates the shell for the coordinator of worker `worker`.
-    pub fn new(worker: usize, node: Arc<Node>) -> Shell {
-        Shell {
+    pub fn new(worker: usize, node: Arc<Node>) -> WorkerShell {
+        WorkerShell {
             worker,
-            batch: node.store.batch().of_actor(node.actor.current()),
-            applying: Vec::new(),
+            batch: node.store.batch().with_actor(node.actor.current()),
+            batch_entries: Vec::new(),
             finished: Vec::new(),
             locked: Vec::new(),
-            modifies: 0,
-            found: Found::Nothing,
+            rmws: 0,
+            last_read: LocalReadResult::Nothing,
             disk_reads: Vec::new(),
             scans: Vec::new(),
             counts: Vec::new(),
-            long_rows: Vec::new(),
-            long_log_entries: Vec::new(),
-            horizons: Vec::new(),
+            large_rows: Vec::new(),
+            large_log_entries: Vec::new(),
+            flush_versions: Vec::new(),
             outboxes: Outboxes::default(),
             tasks: Slab::new(),
-            crowd_lines: Pace::default(),
+            sibling_log_limiter: LogLimiter::default(),
             node,
         }
     }
@@ -171,34 +171,34 @@ impl Shell {
 
     /// Whether this iteration has started enough read-modify-writes that their next hop should be sent now.
     pub fn is_full(&self) -> bool {
-        self.modifies >= MODIFIES_MAX && self.outboxes.is_any_connected()
+        self.rmws >= RMWS_PER_TICK_MAX && self.outboxes.is_any_connected()
     }
 
     /// Flushes the peer send queues, and resets the state for the next iteration.
     pub fn flush(&mut self) {
         self.outboxes.flush();
-        self.modifies = 0;
+        self.rmws = 0;
     }
 
     /// Whether no work remains before the iteration may end.
     pub fn is_idle(&self) -> bool {
-        self.finished.is_empty() && self.locked.is_empty() && self.applying.is_empty()
+        self.finished.is_empty() && self.locked.is_empty() && self.batch_entries.is_empty()
     }
 }
 
 /// A string produced by a read-modify-write.
-struct Lent(Arc<Vec<u8>>);
+struct SharedValue(Arc<Vec<u8>>);
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for SharedValue {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
 /// The link on which a peer requested the full record for `ticket`, if it is such a read.
-pub fn link_to_fill(ticket: Ticket) -> Option<LinkId> {
+pub fn record_reply_link(ticket: Ticket) -> Option<LinkId> {
     match ticket {
-        Ticket::Peer { link, answer: PeerAnswer::Found, .. } => Some(link),
+        Ticket::Peer { link, reply_kind: PeerReplyKind::Found, .. } => Some(link),
         _ => None,
     }
 }
@@ -207,18 +207,18 @@ pub fn link_to_fill(ticket: Ticket) -> Option<LinkId> {
 pub fn wants_versions(ticket: Ticket) -> bool {
     match ticket {
         Ticket::Versions(_) => true,
-        Ticket::Peer { answer, .. } => answer == PeerAnswer::Digested,
+        Ticket::Peer { reply_kind: response_kind, .. } => response_kind == PeerReplyKind::DigestReply,
         Ticket::Op(_)
-        | Ticket::Accepted { .. }
+        | Ticket::CasAccepted { .. }
         | Ticket::Transaction(_)
         | Ticket::LogDeletion(_)
-        | Ticket::Nobody => false,
+        | Ticket::Ignored => false,
     }
 }
 
-impl coordinator::Shell for Shell {
+impl coordinator::Shell for WorkerShell {
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
-        self.modifies += usize::from(matches!(message, Message::Modify { .. }));
+        self.rmws += usize::from(matches!(message, Message::Rmw { .. }));
         self.outboxes.send(to, message, self.node.clock.now())
     }
 
@@ -230,88 +230,89 @@ impl coordinator::Shell for Shell {
         self.outboxes.respond(link, message, self.node.clock.now());
     }
 
-    fn keep(&mut self, value: &[u8]) -> Bytes {
-        let is_long = value.len() >= LONG_BYTES;
-        if is_long { self.outboxes.operands.share(value) } else { Bytes::copy_from_slice(value) }
+    fn retain_value(&mut self, value: &[u8]) -> Bytes {
+        let is_large = value.len() >= LARGE_VALUE_BYTES;
+        if is_large { self.outboxes.shared_buffers.share(value) } else { Bytes::copy_from_slice(value) }
     }
 
     fn may_have_newer(&self, row: &Row<'_>) -> bool {
         self.node.store.may_have_newer(row.key, row.version)
     }
 
-    fn begin_change(&mut self, key: KeyRef<'_>, version: Version) -> bool {
-        self.node.store.begin_change(key, version)
+    fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
+        self.node.store.begin_rmw(key, version)
     }
 
-    fn doubt(&mut self, key: KeyRef<'_>, version: Version) {
-        self.node.store.doubt(key, version);
+    fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version) {
+        self.node.store.record_unknown_outcome(key, version);
     }
 
-    fn take_over(&mut self, key_hash: u64, asked_at: Hlc) {
-        self.node.store.take_over(key_hash, asked_at);
+    fn record_failover(&mut self, key_hash: u64, requested_at: Hlc) {
+        self.node.store.record_failover(key_hash, requested_at);
     }
 
-    fn is_taken_over(&self, key_hash: u64, asked_at: Hlc) -> bool {
-        self.node.store.is_taken_over(key_hash, asked_at)
+    fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
+        self.node.store.is_failed_over(key_hash, requested_at)
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        if let Some(long) = LongRow::of(ticket, row, &mut self.outboxes.operands) {
-            return self.long_rows.push(long);
+        if let Some(large) = LargeRow::of(ticket, row, &mut self.outboxes.shared_buffers) {
+            return self.large_rows.push(large);
         }
         self.batch.push(row);
-        self.applying.push(Applying::row(ticket, row));
+        self.batch_entries.push(BatchEntry::row(ticket, row));
     }
 
-    fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
-        if self.long_rows.last_mut().is_some_and(|row| row.hint(target, key, missed)) {
+    fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
+        if self.large_rows.last_mut().is_some_and(|row| row.hint(target, key, missed)) {
             return;
         }
         self.node.store.hint(&mut self.batch, target.0, key, missed);
         // The batch must be committed even if it has only this hint.
-        self.applying.push(Applying::REST);
+        self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
         self.batch.drop_hint(key, missed);
-        self.applying.push(Applying::REST);
+        self.batch_entries.push(BatchEntry::UNTRACKED);
     }
 
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
-        if value.is_some_and(|value| value.len() >= LONG_BYTES) {
+        if value.is_some_and(|value| value.len() >= LARGE_VALUE_BYTES) {
             let mut batch = self.node.store.batch();
-            batch.log(key, value);
-            return self.long_log_entries.push((ticket, batch));
+            batch.put_transaction_entry(key, value);
+            return self.large_log_entries.push((ticket, batch));
         }
-        self.batch.log(key, value);
-        self.applying.push(Applying { ticket, ..Applying::REST });
+        self.batch.put_transaction_entry(key, value);
+        self.batch_entries.push(BatchEntry { ticket, ..BatchEntry::UNTRACKED });
     }
 
     fn is_complete(&self, slot: Slot) -> bool {
         self.node.store.is_complete(slot)
     }
 
-    fn lend(&mut self, string: &Arc<Vec<u8>>) {
-        if string.len() >= LONG_BYTES {
-            self.outboxes.operands.lend(Bytes::from_owner(Lent(Arc::clone(string))));
+    fn share_buffer(&mut self, string: &Arc<Vec<u8>>) {
+        if string.len() >= LARGE_VALUE_BYTES {
+            self.outboxes.shared_buffers.register(Bytes::from_owner(SharedValue(Arc::clone(string))));
         }
     }
 
-    fn accepts_rows(&self) -> bool {
+    fn accepts_own_cells(&self) -> bool {
         self.node.store.accepts_own_cells()
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
         let read = if wants_versions(ticket) { Store::try_read_versions } else { Store::try_read };
-        let is_for_later = link_to_fill(ticket).is_some_and(|link| !self.outboxes.has_room_back(link));
-        match if is_for_later { Ok(None) } else { read(&self.node.store, key) } {
+        let is_deferred =
+            record_reply_link(ticket).is_some_and(|link| !self.outboxes.has_reply_capacity(link));
+        match if is_deferred { Ok(None) } else { read(&self.node.store, key) } {
             Ok(Some(record)) => {
-                self.found = Found::Bytes(record.assembled_bytes());
+                self.last_read = LocalReadResult::Bytes(record.assembled_bytes());
                 Some(record)
             }
             // On a store error, the blocking read retries and reports it.
             _ => {
-                self.found = Found::OnDisk;
+                self.last_read = LocalReadResult::OnDisk;
                 self.disk_reads.push(DiskRead { ticket, key: KeyBuf::of(key) });
                 None
             }
@@ -326,20 +327,20 @@ impl coordinator::Shell for Shell {
         self.counts.push((ticket, slots.clone()));
     }
 
-    fn set_horizon(&mut self, ticket: Ticket, databases: Databases, version: Version) {
-        self.horizons.push((ticket, databases, version));
+    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version) {
+        self.flush_versions.push((ticket, databases, version));
     }
 
-    fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
-        self.node.locks.lock(key_hash, Waiter { worker: self.worker, op }, claim)
+    fn lock(&mut self, key_hash: u64, op: OpId, claim: LockRequest) -> LockResult {
+        self.node.locks.lock(key_hash, LockWaiter { worker: self.worker, op }, claim)
     }
 
-    fn lock_soon(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
-        self.modifies += 1;
+    fn lock_deferred(&mut self, key_hash: u64, op: OpId, claim: LockRequest) -> LockResult {
+        self.rmws += 1;
         match self.lock(key_hash, op, claim) {
-            Lock::Taken => {
+            LockResult::Acquired => {
                 self.locked.push((op, key_hash));
-                Lock::Queued
+                LockResult::Queued
             }
             other => other,
         }
@@ -349,7 +350,7 @@ impl coordinator::Shell for Shell {
         match self.node.locks.unlock(key_hash) {
             Some(next) if next.worker == self.worker => self.locked.push((next.op, key_hash)),
             Some(next) => self.node.on_worker(next.worker, move |worker| {
-                worker.step(|turn| turn.core.locked(turn.shell, turn.now, next.op, key_hash));
+                worker.step(|tick| tick.core.locked(tick.shell, tick.now, next.op, key_hash));
             }),
             None => {}
         }
@@ -366,17 +367,17 @@ impl coordinator::Shell for Shell {
         }
     }
 
-    fn crowded(&mut self, key: KeyRef<'_>, crowd: Crowd) {
-        if !self.crowd_lines.may_pass() {
+    fn report_siblings(&mut self, key: KeyRef<'_>, overflow: SiblingAlert) {
+        if !self.sibling_log_limiter.allow() {
             return;
         }
         // Truncate the key: it is user data, and may be long.
         let name = String::from_utf8_lossy(key.key.get(..LOGGED_KEY_BYTES_MAX).unwrap_or(key.key));
-        match crowd {
-            Crowd::Many { siblings } => {
+        match overflow {
+            SiblingAlert::Many { siblings } => {
                 tracing::warn!(key = %name, db = key.db, siblings, "a key has many siblings: its clients are not merging them");
             }
-            Crowd::Merged { dropped } => {
+            SiblingAlert::Merged { dropped } => {
                 tracing::error!(key = %name, db = key.db, dropped, "too many siblings: only the newest was kept");
             }
         }

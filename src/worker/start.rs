@@ -10,19 +10,19 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::worker::clients::Clients;
-use crate::worker::mailbox::Task;
+use crate::worker::mailbox::MailboxTask;
 use crate::worker::node::Node;
-use crate::worker::{TICK, Worker, links};
+use crate::worker::{TIMER_GRANULARITY, Worker, links};
 
 /// Interval at which client connections are checked for timeouts.
-const OVERDUE_CHECK: Duration = Duration::from_secs(1);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of blocking disk I/O threads per worker.
 pub(super) const DISK_THREADS_MAX: usize = 16;
 /// Nice value of the control plane's disk threads, so that background maintenance yields to threads that
 /// serve clients.
-const UPKEEP_NICENESS: i32 = 5;
+const BACKGROUND_NICENESS: i32 = 5;
 /// How long commands in progress may take to finish during shutdown.
-const STOP_WAIT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs worker `index` of `node` on this thread, serving `clients` until shutdown. `on_start` starts any
 /// additional tasks.
@@ -30,25 +30,25 @@ pub fn start(
     index: usize,
     node: Arc<Node>,
     clients: Rc<dyn Clients>,
-    tasks: UnboundedReceiver<Task>,
-    begin: fn(&Rc<Worker>),
+    tasks: UnboundedReceiver<MailboxTask>,
+    on_start: fn(&Rc<Worker>),
 ) -> std::io::Result<()> {
     let mut builder = runtime::Builder::new_current_thread();
     builder.enable_all().max_blocking_threads(DISK_THREADS_MAX).thread_name(format!("gyre-disk-{index}"));
     if index == 0 {
-        builder.on_thread_start(give_way);
+        builder.on_thread_start(lower_priority);
     }
     let runtime = builder.build()?;
     let local = LocalSet::new();
-    local.block_on(&runtime, run(index, node, clients, tasks, begin));
-    runtime.shutdown_timeout(STOP_WAIT);
+    local.block_on(&runtime, run(index, node, clients, tasks, on_start));
+    runtime.shutdown_timeout(STOP_TIMEOUT);
     Ok(())
 }
 
 /// Lowers this thread's scheduling priority. Linux only: elsewhere the call would affect the whole process.
-fn give_way() {
+fn lower_priority() {
     #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::process::setpriority_process(None, UPKEEP_NICENESS) {
+    if let Err(error) = rustix::process::setpriority_process(None, BACKGROUND_NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of a background thread");
     }
 }
@@ -57,38 +57,38 @@ async fn run(
     index: usize,
     node: Arc<Node>,
     clients: Rc<dyn Clients>,
-    mut tasks: UnboundedReceiver<Task>,
-    begin: fn(&Rc<Worker>),
+    mut tasks: UnboundedReceiver<MailboxTask>,
+    on_start: fn(&Rc<Worker>),
 ) {
     let config = node.config.load_full();
     let timeout = Duration::from_millis(config.request_timeout_ms);
     let stall_timeout = Duration::from_millis(config.stall_timeout_ms);
-    let (pusher, transactions) = (Arc::clone(&node.pusher), Arc::clone(&node.transactions));
+    let (writer_id, transactions) = (Arc::clone(&node.writer_id), Arc::clone(&node.transactions));
     let core_config = CoordinatorConfig {
         timeout,
         stall_timeout,
         actor: node.actor.clone(),
-        pusher,
+        writer_id,
         liveness_changes: Arc::clone(&node.liveness_changes),
         transactions,
         worker: u16::try_from(index).expect("the number of workers is limited"),
         ..CoordinatorConfig::new(node.id, node.actor.current())
     };
     let mut core =
-        Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().requests));
-    core.begin_at(node.routed_since());
+        Coordinator::new(core_config, Arc::clone(&node.clock), Arc::clone(&node.rings.load().routing));
+    core.resume_at_epoch(node.routed_since());
     // Worker 0 runs the control plane and has no links for requests, so worker 1 recovers transactions.
     if index == 1 {
         core.recover_transactions(node.now());
     }
     let worker = Worker::new(index, node, core, clients);
-    spawn_local(Rc::clone(&worker).end_turns());
-    spawn_local(tick(Rc::clone(&worker)));
+    spawn_local(Rc::clone(&worker).run_tick_loop());
+    spawn_local(run_timer(Rc::clone(&worker)));
     spawn_local(close_overdue(Rc::clone(&worker)));
-    begin(&worker);
-    worker.clients().begin(&worker);
+    on_start(&worker);
+    worker.clients().start(&worker);
     links::topology_changed(&worker);
-    while !worker.is_told_to_end.get()
+    while !worker.is_stop_requested.get()
         && let Some(task) = tasks.recv().await
     {
         task(&worker);
@@ -108,17 +108,19 @@ async fn run(
 
 /// The coordinator's timer loop: ticks at each deadline, and periodically when idle. Sleeps in between,
 /// because every tick costs an event-loop iteration.
-async fn tick(worker: Rc<Worker>) {
+async fn run_timer(worker: Rc<Worker>) {
     loop {
         let now = worker.now().mono;
-        let at = worker.next_tick(now);
-        worker.ticks_at.set(at);
+        let deadline = worker.next_timer_deadline(now);
+        worker.timer_deadline.set(deadline);
         // If woken early, recompute the next deadline.
-        if tokio::time::timeout(at.since(now), worker.ticker.notified()).await.is_err() {
-            worker.move_line();
-            worker.step(|turn| {
-                turn.shell.outboxes.each_long_request(|request, moved_at| turn.core.moved(request, moved_at));
-                turn.core.tick(turn.shell, turn.now);
+        if tokio::time::timeout(deadline.since(now), worker.timer_wakeup.notified()).await.is_err() {
+            worker.resume_backpressured();
+            worker.step(|tick| {
+                tick.shell.outboxes.for_each_large_request(|request, progressed_at| {
+                    tick.core.extend_deadline(request, progressed_at);
+                });
+                tick.core.tick(tick.shell, tick.now);
             });
         }
     }
@@ -126,17 +128,17 @@ async fn tick(worker: Rc<Worker>) {
 
 async fn close_overdue(worker: Rc<Worker>) {
     loop {
-        tokio::time::sleep(OVERDUE_CHECK).await;
+        tokio::time::sleep(TIMEOUT_CHECK_INTERVAL).await;
         worker.clients.close_overdue(worker.now().mono, &worker.config());
     }
 }
 
 /// Waits a bounded time for commands in progress to finish, then closes all connections.
 async fn stop(worker: &Rc<Worker>) {
-    worker.clients.end();
+    worker.clients.stop_accepting();
     // Includes operations forwarded by peers, whose clients are waiting too.
     let is_busy = || worker.clients.are_busy() || worker.operations() > 0;
-    let ended = async {
+    let drained = async {
         loop {
             // One more event-loop iteration sends the last replies.
             worker.step(|_| ());
@@ -144,23 +146,23 @@ async fn stop(worker: &Rc<Worker>) {
             if !is_busy() {
                 break;
             }
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(TIMER_GRANULARITY).await;
         }
     };
-    let has_ended = tokio::time::timeout(STOP_WAIT, ended).await.is_ok();
-    if !has_ended {
+    let is_drained = tokio::time::timeout(STOP_TIMEOUT, drained).await.is_ok();
+    if !is_drained {
         tracing::warn!(worker = worker.index, "commands were still in progress when the node stopped");
     }
     worker.clients.close();
-    worker.step(|turn| turn.shell.outboxes.close_all(turn.node.clock.now(), has_ended));
+    worker.step(|tick| tick.shell.outboxes.close_all(tick.node.clock.now(), is_drained));
 }
 
 impl Worker {
     /// Applies a topology change to this worker.
     pub(super) fn topology_changed(self: &Rc<Self>) {
-        self.step(|turn| {
-            let ring = Arc::clone(&turn.node.rings.load().requests);
-            turn.core.set_ring(ring, turn.node.routed_since());
+        self.step(|tick| {
+            let ring = Arc::clone(&tick.node.rings.load().routing);
+            tick.core.set_ring(ring, tick.node.routed_since());
         });
         links::topology_changed(self);
         if let Some(plane) = self.control_plane() {

@@ -50,19 +50,19 @@ fn main() {
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = Store::open(&options(dir.path())).expect("a store");
-    if arguments.get(2).is_some_and(|what| what == "hot") {
+    if arguments.get(2).is_some_and(|mode| mode == "hot") {
         fill(&store, 100_000);
-        measure("ring position only", || placed_keys(time / 2));
+        measure("ring position only", || key_positions(time / 2));
         measure("read, row cache, warm 100 k keys", || hot_reads(&store, time));
         return;
     }
-    if arguments.get(2).is_some_and(|what| what == "commit") {
+    if arguments.get(2).is_some_and(|mode| mode == "commit") {
         measure("commit, 16 rows of 64 B", || {
             on_threads(threads, |thread| commits(&store, thread, time, BATCH))
         });
         return;
     }
-    measure("batch push only", || push_alone(time / 4));
+    measure("batch push only", || push_only(time / 4));
     measure("commit, 16 rows of 64 B", || on_threads(threads, |thread| commits(&store, thread, time, BATCH)));
     measure("commit, 1 row", || on_threads(threads, |thread| commits(&store, thread + 50, time / 2, 1)));
     println!("{:?}", store.stats());
@@ -91,9 +91,9 @@ fn main() {
 }
 
 fn measure(name: &str, work: impl FnOnce() -> u64) {
-    let (began, cpu) = (Instant::now(), cpu_nanos());
+    let (started, cpu) = (Instant::now(), cpu_nanos());
     let done = work().max(1);
-    let (wall, cpu) = (nanos(began.elapsed()), cpu_nanos() - cpu);
+    let (wall, cpu) = (nanos(started.elapsed()), cpu_nanos() - cpu);
     println!("{:44} {:>10.1} {:>12} {:>12}", name, done as f64 * 1e6 / wall as f64, wall / done, cpu / done);
 }
 
@@ -115,11 +115,11 @@ fn row<'a>(key: &'a [u8], value: &'a [u8], hlc: u64, node: u64) -> Row<'a> {
     }
 }
 
-fn push_alone(time: Duration) -> u64 {
+fn push_only(time: Duration) -> u64 {
     let mut batch = gyre_storage::Batch::default();
     let mut random = Random(7);
-    let (began, mut rows) = (Instant::now(), 0);
-    while began.elapsed() < time {
+    let (started, mut rows) = (Instant::now(), 0);
+    while started.elapsed() < time {
         for _ in 0..BATCH {
             rows += 1;
             batch.push(&row(&random.key(), &[b'x'; 64], rows, 1));
@@ -132,10 +132,10 @@ fn push_alone(time: Duration) -> u64 {
 fn commits(store: &Store, thread: u64, time: Duration, batch_rows: u64) -> u64 {
     let mut random = Random(0x9e37_79b9 + thread);
     let mut batch = store.batch();
-    let (began, mut rows) = (Instant::now(), 0);
+    let (started, mut rows) = (Instant::now(), 0);
     // Versions increase across the runs within this process. Each thread acts as a coordinator.
     let start = std::time::SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| nanos(since) / 1_000_000) << 16;
-    while began.elapsed() < time {
+    while started.elapsed() < time {
         for _ in 0..batch_rows {
             rows += 1;
             batch.push(&row(&random.key(), &[b'x'; 64], start + rows, thread));
@@ -157,8 +157,8 @@ fn fill(store: &Store, keys: u64) {
 }
 
 fn repeat(time: Duration, mut once: impl FnMut()) -> u64 {
-    let (began, mut done) = (Instant::now(), 0);
-    while began.elapsed() < time {
+    let (started, mut done) = (Instant::now(), 0);
+    while started.elapsed() < time {
         for _ in 0..64 {
             once();
         }
@@ -196,7 +196,7 @@ fn hot_reads(store: &Store, time: Duration) -> u64 {
     })
 }
 
-fn placed_keys(time: Duration) -> u64 {
+fn key_positions(time: Duration) -> u64 {
     let mut random = Random(3);
     repeat(time, || {
         let key = name(random.next() % 100_000);

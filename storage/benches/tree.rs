@@ -42,20 +42,20 @@ fn spread(number: u64) -> Vec<u8> {
 }
 
 /// Keys of the same length as `spread`'s, confined to 16 slots by hash tags.
-fn crowded(number: u64) -> Vec<u8> {
+fn clustered(number: u64) -> Vec<u8> {
     format!("{{{:02}}}:{:011}", number % 16, number / 16).into_bytes()
 }
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|a| !a.starts_with("--")).collect();
     let seconds = arguments.first().and_then(|s| s.parse().ok()).unwrap_or(5);
-    let what = arguments.get(1).map_or("all", String::as_str);
-    if what != "commits" {
+    let mode = arguments.get(1).map_or("all", String::as_str);
+    if mode != "commits" {
         size("1 M keys over 16,384 slots", spread);
-        size("1 M keys in 16 slots", crowded);
+        size("1 M keys in 16 slots", clustered);
     }
-    if what != "size" {
-        commits_beside_hashing(Duration::from_secs(seconds));
+    if mode != "size" {
+        commits_during_hashing(Duration::from_secs(seconds));
     }
 }
 
@@ -80,10 +80,10 @@ fn put(store: &Store, keys: impl Iterator<Item = Vec<u8>>, hlc: u64) {
     store.commit(&mut batch).expect("a commit");
 }
 
-fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let began = Instant::now();
+fn timed<T>(label: &str, work: impl FnOnce() -> T) -> T {
+    let started = Instant::now();
     let result = work();
-    println!("  {what:56} {:>10.1} ms", began.elapsed().as_secs_f64() * 1e3);
+    println!("  {label:56} {:>10.1} ms", started.elapsed().as_secs_f64() * 1e3);
     result
 }
 
@@ -105,12 +105,12 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
         share(rows)
     );
     // This makes every non-empty slot stale and changes nothing else.
-    store.set_horizons(&[Version { hlc: Hlc(1), node: 0 }]).expect("a flush version");
+    store.set_flush_versions(&[Version { hlc: Hlc(1), node: 0 }]).expect("a flush version");
     let before = store.tree_stats();
     timed("full rebuild, rows compacted", || store.refresh_tree(usize::MAX)).expect("hashing");
     let after = store.tree_stats();
     println!("  ({} keys in {} slots)", after.keys_hashed - before.keys_hashed, before.stale_slots);
-    timed("digest of the ring, nothing dirty", || store.tree_sums(&[PrefixRange::ALL])).expect("digests");
+    timed("digest of the ring, nothing dirty", || store.range_digests(&[PrefixRange::ALL])).expect("digests");
     let slots: Vec<Slot> = {
         let mut slots: Vec<Slot> = (0..256).map(|number| slot_of(&key(number))).collect();
         slots.sort_unstable();
@@ -119,7 +119,7 @@ fn size(name: &str, key: fn(u64) -> Vec<u8>) {
     };
     let parts: Vec<PrefixRange> = slots.iter().flat_map(|slot| sixteenths(*slot)).collect();
     timed(&format!("{} segment digests, nothing dirty", parts.len()), || {
-        store.tree_sums(&parts).expect("digests")
+        store.range_digests(&parts).expect("digests")
     });
     put(&store, (0..1_000).map(|number| key(number * 997 % KEYS)), 2);
     let dirty = store.tree_stats();
@@ -143,7 +143,7 @@ fn sixteenths(slot: Slot) -> impl Iterator<Item = PrefixRange> {
 
 /// Overwrites random keys at full speed on one thread, while another hashes at three rates: not at all, as
 /// fast as required, and as fast as possible.
-fn commits_beside_hashing(time: Duration) {
+fn commits_during_hashing(time: Duration) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let store = open(dir.path());
     put(&store, (0..KEYS).map(spread), 1);
@@ -182,9 +182,9 @@ fn commits(store: &Store, time: Duration, hlc: u64, segments_per_second: Option<
                 }
             }
         });
-        let (mut random, mut rows, began) = (Random(hlc * 31), 0, Instant::now());
+        let (mut random, mut rows, started) = (Random(hlc * 31), 0, Instant::now());
         let mut batch = store.batch();
-        while began.elapsed() < time {
+        while started.elapsed() < time {
             for _ in 0..BATCH {
                 rows += 1;
                 let key = spread(random.next() % KEYS);

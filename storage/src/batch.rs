@@ -11,12 +11,12 @@
 //! This is the representation of `rocksdb::WriteBatch` (db/write_batch.cc), so RocksDB accepts it without
 //! conversion.
 
-mod changes;
+mod operations;
 
 use std::fmt;
 use std::sync::Arc;
 
-use crate::cache::{Begun, RowCache};
+use crate::cache::{RowCache, WriteTicket};
 use crate::encode::{
     PART_BYTES, PREFIX_BYTES, RowKey, decode_row_key, is_in_parts, put_expiry_key, put_part_key,
     put_part_value, put_row_key, put_row_value, put_varint, row_key_bytes, row_value_bytes,
@@ -27,7 +27,7 @@ use crate::key::{KeyRef, Slot};
 use crate::row::{Body, Cell, Row};
 use crate::version::{Hlc, Version};
 
-pub(crate) use changes::changes;
+pub(crate) use operations::operations;
 
 /// Maximum capacity that each buffer retains when the batch is cleared.
 const RETAINED_BYTES_MAX: usize = 1 << 20;
@@ -41,8 +41,8 @@ const TAG_DELETE_FAMILY: u8 = 4;
 #[derive(Clone, Copy, Debug)]
 struct Staged {
     hash: u64,
-    is_known: bool,
-    begun: Begun,
+    may_exist: bool,
+    ticket: WriteTicket,
     /// Whether the offsets refer to `patches` instead of `data`.
     is_patch: bool,
     /// Offset in `data` of the row's first engine operation.
@@ -69,7 +69,7 @@ pub(crate) struct StagedRow<'a> {
     /// Hash of the row's key.
     pub(crate) hash: u64,
     /// The cache state recorded by [`RowCache::begin`].
-    pub(crate) begun: Begun,
+    pub(crate) ticket: WriteTicket,
     /// The encoded row key.
     pub(crate) key: &'a [u8],
     /// The encoded row value.
@@ -81,7 +81,7 @@ pub(crate) struct StagedRow<'a> {
 pub struct Batch {
     data: Vec<u8>,
     /// Long strings, which are stored in parts next to their rows.
-    long: Vec<LongString>,
+    long_strings: Vec<LongString>,
     staged: Vec<Staged>,
     /// Encoded element patches, for the row cache. The engine receives one row per element instead.
     patches: Vec<u8>,
@@ -91,7 +91,7 @@ pub struct Batch {
     /// Number of hints dropped for lack of capacity.
     hints_dropped: u64,
     /// Slots marked for repair.
-    marks: Vec<Slot>,
+    repair_marks: Vec<Slot>,
     count: u32,
     newest: Hlc,
     actor: Option<u64>,
@@ -103,13 +103,13 @@ impl Default for Batch {
     fn default() -> Self {
         Batch {
             data: vec![0; HEADER_BYTES],
-            long: Vec::new(),
+            long_strings: Vec::new(),
             staged: Vec::new(),
             patches: Vec::new(),
             deleted: Vec::new(),
             hints: Vec::new(),
             hints_dropped: 0,
-            marks: Vec::new(),
+            repair_marks: Vec::new(),
             count: 0,
             newest: Hlc::ZERO,
             actor: None,
@@ -143,7 +143,7 @@ impl Batch {
             && is_in_parts(row, string)
         {
             let (db, key) = (row.key.db, row.key.key.to_vec());
-            self.long.push(LongString { db, key, version: row.version, string: share(string) });
+            self.long_strings.push(LongString { db, key, version: row.version, string: share(string) });
         }
     }
 
@@ -155,11 +155,11 @@ impl Batch {
             return;
         };
         // Otherwise other entries depend on the row: an expiry index entry, a hint, or parts.
-        let is_alone = !last.is_patch && last.end == self.data.len() && self.long.is_empty();
+        let is_standalone = !last.is_patch && last.end == self.data.len() && self.long_strings.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
         };
-        let key = self.data.get(last.key_at..last.key_end).filter(|_| is_alone);
+        let key = self.data.get(last.key_at..last.key_end).filter(|_| is_standalone);
         if key.is_some_and(|key| decode_row_key(key).is_ok_and(is_older)) {
             self.data.truncate(last.at);
             self.staged.pop();
@@ -175,16 +175,16 @@ impl Batch {
         let [key_at, key_end, value_at, end] = if is_patch {
             for element in row.patched_rows() {
                 self.put_row(&element);
-                self.put_due(&element);
+                self.put_expiry_entry(&element);
             }
             put_entry(&mut self.patches, row)
         } else {
             self.put_row(row)
         };
-        let (is_known, begun) = (false, Begun::default());
-        self.staged.push(Staged { hash, is_known, begun, is_patch, at, key_at, key_end, value_at, end });
+        let (may_exist, ticket) = (false, WriteTicket::default());
+        self.staged.push(Staged { hash, may_exist, ticket, is_patch, at, key_at, key_end, value_at, end });
         self.newest = self.newest.max(row.version.hlc);
-        self.put_due(row);
+        self.put_expiry_entry(row);
     }
 
     fn put_row(&mut self, row: &Row<'_>) -> [usize; 4] {
@@ -207,37 +207,37 @@ impl Batch {
         put_varint(&mut self.data, row_value_bytes(swept));
         put_row_value(&mut self.data, swept);
         self.count += 1;
-        self.put_due(swept);
+        self.put_expiry_entry(swept);
     }
 
-    fn put_due(&mut self, row: &Row<'_>) {
+    fn put_expiry_entry(&mut self, row: &Row<'_>) {
         let Some(at) = row.due_at() else { return };
-        self.open_put(Family::Expiry, 8 + row_key_bytes(row));
+        self.begin_put(Family::Expiry, 8 + row_key_bytes(row));
         put_expiry_key(&mut self.data, at, row);
         put_varint(&mut self.data, 0);
     }
 
     /// Adds a hint that node `target` missed a write of `key` with timestamp `missed`. Replaces an earlier
     /// hint for that key.
-    pub(crate) fn hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, stamp: u64) {
-        self.open_put(Family::Hints, hints::key_bytes(key));
+    pub(crate) fn hint(&mut self, target: u64, key: KeyRef<'_>, missed: Hlc, sequence: u64) {
+        self.begin_put(Family::Hints, hints::key_bytes(key));
         hints::put_key(&mut self.data, target, key);
         put_varint(&mut self.data, hints::VALUE_BYTES);
-        self.data.extend_from_slice(&Hint::value(missed, stamp));
+        self.data.extend_from_slice(&Hint::value(missed, sequence));
         self.hints.push(StagedHint { target, hash: key.hash64(), key_len: key.key.len(), missed });
     }
 
     /// Records that a hint for `key` was dropped, and marks the key's slot for repair.
     pub fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version) {
-        self.mark(key.slot(), missed.hlc);
+        self.mark_for_repair(key.slot(), missed.hlc);
         self.hints_dropped += 1;
     }
 
     /// Marks `slot` for repair: some node missed a write with a timestamp up to `missed`, and no hint
     /// identifies the key.
-    pub(crate) fn mark(&mut self, slot: Slot, missed: Hlc) {
+    pub(crate) fn mark_for_repair(&mut self, slot: Slot, missed: Hlc) {
         self.put_meta(&hints::mark_name(slot), &missed.0.to_be_bytes());
-        self.marks.push(slot);
+        self.repair_marks.push(slot);
     }
 
     /// Number of staged rows.
@@ -249,13 +249,13 @@ impl Batch {
     /// Approximate number of bytes that a commit writes to the log.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.data.len() + self.long.iter().map(|long| long.bytes().len()).sum::<usize>()
+        self.data.len() + self.long_strings.iter().map(|long| long.bytes().len()).sum::<usize>()
     }
 
     /// One encoded batch per part of a long string. These are written before this batch, so a reader that
     /// sees a row sees all its parts, and no single write blocks other writers for long.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
-        self.long.iter().flat_map(LongString::parts)
+        self.long_strings.iter().flat_map(LongString::parts)
     }
 
     /// Whether the batch contains no operations.
@@ -268,7 +268,7 @@ impl Batch {
     pub fn clear(&mut self) {
         self.data.truncate(HEADER_BYTES);
         self.data.shrink_to(RETAINED_BYTES_MAX);
-        self.long.clear();
+        self.long_strings.clear();
         self.staged.clear();
         self.patches.clear();
         self.patches.shrink_to(RETAINED_BYTES_MAX);
@@ -278,8 +278,8 @@ impl Batch {
         self.hints.clear();
         self.hints.shrink_to(RETAINED_BYTES_MAX / size_of::<StagedHint>());
         self.hints_dropped = 0;
-        self.marks.clear();
-        self.marks.shrink_to(RETAINED_BYTES_MAX / size_of::<Slot>());
+        self.repair_marks.clear();
+        self.repair_marks.shrink_to(RETAINED_BYTES_MAX / size_of::<Slot>());
         self.scratch.clear();
         self.scratch.shrink_to(RETAINED_BYTES_MAX);
         self.count = 0;
@@ -287,7 +287,7 @@ impl Batch {
     }
 
     /// Sets entry `key` of the [transaction log](crate::Store::transaction_log) to `value`, or deletes it.
-    pub fn log(&mut self, key: &[u8], value: Option<&[u8]>) {
+    pub fn put_transaction_entry(&mut self, key: &[u8], value: Option<&[u8]>) {
         match value {
             Some(value) => self.put(Family::Transactions, key, value),
             None => self.delete(Family::Transactions, key),
@@ -297,7 +297,7 @@ impl Batch {
     /// Sets the actor ID of this process. If the batch is rejected because the disk is full, the store
     /// retains that actor's counter and sibling rows and writes them once space is available.
     #[must_use]
-    pub fn of_actor(mut self, actor: u64) -> Batch {
+    pub fn with_actor(mut self, actor: u64) -> Batch {
         self.actor = Some(actor);
         self
     }
@@ -327,7 +327,7 @@ impl Batch {
 
     /// Adds a put of an entry.
     pub(crate) fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.open_put(family, key.len());
+        self.begin_put(family, key.len());
         self.data.extend_from_slice(key);
         put_varint(&mut self.data, value.len());
         self.data.extend_from_slice(value);
@@ -353,8 +353,8 @@ impl Batch {
     }
 
     /// The slots marked for repair.
-    pub(crate) fn marks(&self) -> &[Slot] {
-        &self.marks
+    pub(crate) fn repair_marks(&self) -> &[Slot] {
+        &self.repair_marks
     }
 
     /// The highest timestamp of any pushed row.
@@ -373,10 +373,10 @@ impl Batch {
     /// Registers each row in `cache` as in flight.
     pub(crate) fn begin(&mut self, cache: &RowCache) {
         for staged in &mut self.staged {
-            staged.is_known = cache.knows(staged.hash);
+            staged.may_exist = cache.may_contain(staged.hash);
         }
         for staged in &mut self.staged {
-            staged.begun = cache.begin(staged.hash, staged.is_known);
+            staged.ticket = cache.begin(staged.hash, staged.may_exist);
         }
     }
 
@@ -388,19 +388,19 @@ impl Batch {
     /// Returns the scratch buffer and the encoded rows, in groups of `chunk_size`.
     pub(crate) fn staged(
         &mut self,
-        at_a_time: usize,
+        chunk_size: usize,
     ) -> (&mut Vec<u8>, impl Iterator<Item = impl Iterator<Item = StagedRow<'_>> + Clone>) {
         let (data, patches) = (&self.data, &self.patches);
         let row = move |staged: &Staged| {
             let data = if staged.is_patch { patches } else { data };
             let key = data.get(staged.key_at..staged.key_end).unwrap_or_default();
             let value = data.get(staged.value_at..staged.end).unwrap_or_default();
-            StagedRow { hash: staged.hash, begun: staged.begun, key, value }
+            StagedRow { hash: staged.hash, ticket: staged.ticket, key, value }
         };
-        (&mut self.scratch, self.staged.chunks(at_a_time).map(move |rows| rows.iter().map(row)))
+        (&mut self.scratch, self.staged.chunks(chunk_size).map(move |rows| rows.iter().map(row)))
     }
 
-    fn open_put(&mut self, family: Family, key_len: usize) {
+    fn begin_put(&mut self, family: Family, key_len: usize) {
         self.data.push(TAG_PUT_FAMILY);
         put_varint(&mut self.data, family as usize);
         put_varint(&mut self.data, key_len);

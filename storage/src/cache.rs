@@ -12,8 +12,8 @@
 //! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and fills the cache only if no row of the
 //!   group was in flight when it took the ticket and none has begun since. Its record then equals the
 //!   engine's.
-//! - **Delete.** [`crate::Store::forget`] deletes rows from the engine. It counts as one row, but begins only
-//!   while no row of the group is in flight ([`RowCache::begin_alone`]), so every row it deletes has
+//! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. It counts as one row, but begins only
+//!   while no row of the group is in flight ([`RowCache::begin_exclusive`]), so every row it deletes has
 //!   finished. It ends by removing the entry ([`RowCache::remove`]). A reader that may have read the deleted
 //!   rows took its ticket before that end, so its fill is rejected. A row that finishes in between is merged
 //!   into the old entry and removed with it. A redelivered deleted row is not above the mark, so it creates
@@ -22,7 +22,7 @@
 //!   It follows the delete protocol, but sweeps the entry instead of removing it. Readers see an expired key
 //!   before and after. After a redelivery, the row may be swept in the entry but not in the engine, or the
 //!   reverse, until the next sweep; readers cannot observe this.
-//! - **Absent keys.** A Bloom filter ([`presence`]) tracks which keys the engine may have. A row adds its key
+//! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row adds its key
 //!   when it begins, before it is written, so a key that is not in the filter has no visible row, and a
 //!   lookup returns [`Lookup::Absent`] at once. A key's first row, of any cell, is its whole record. It
 //!   creates an entry if no other row of the group was in flight when it began and none has begun since.
@@ -35,8 +35,8 @@
 mod elements;
 mod entry;
 mod group;
+mod key_filter;
 mod loading;
-mod presence;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -46,16 +46,16 @@ use hashbrown::hash_table::Entry as TableEntry;
 use parking_lot::{Mutex, MutexGuard};
 
 use self::entry::{Entry, encode_row, merge_into, put_entry_key};
-use self::group::{GROUPS_PER_STRIPE, Group, GroupAt, STRIPES};
+use self::group::{GROUPS_PER_STRIPE, Group, GroupLocation, STRIPES};
+use self::key_filter::KeyFilter;
 use self::loading::Loading;
-use self::presence::Presence;
-use crate::census::Change;
-use crate::counted::Counted;
-use crate::elements::Kind;
+use crate::elements::ElementKind;
 use crate::key::KeyRef;
-use crate::record::{Collection, Life, Record, RecordBuilder};
+use crate::key_counts::ExpiryTransition;
+use crate::record::{Collection, EffectiveExpiry, Record, RecordBuilder};
 use crate::row::{Cell, Row};
 use crate::version::Version;
+use crate::visibility::Visibility;
 
 /// Fixed cost of an entry: its table bucket at the typical load factor, and the allocation header.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
@@ -64,17 +64,17 @@ const ENTRY_SHARE_MAX: usize = 8;
 /// Collection elements have a separate budget, as large as the budget for everything else.
 const ELEMENTS_SHARE: usize = 1;
 /// The Bloom filter gets 1/N of the cache's bytes.
-const PRESENCE_SHARE: usize = 32;
+const KEY_FILTER_SHARE: usize = 32;
 
 /// Number of keys prefetched at a time: roughly the number of memory loads that a CPU can have outstanding.
-pub const TOUCHED_MAX: usize = 16;
+pub const PREFETCH_KEYS_MAX: usize = 16;
 
 /// The newest record per key, in bounded memory.
 pub(crate) struct RowCache {
     stripes: Box<[Mutex<Stripe>]>,
     /// The groups of all stripes, ordered by stripe.
     groups: Box<[Group]>,
-    presence: Presence,
+    key_filter: KeyFilter,
     absent: AtomicU64,
     /// Total bytes of elements in all stripes.
     elements: AtomicUsize,
@@ -86,11 +86,11 @@ pub(crate) struct RowCache {
 
 /// The cache state at the time a row began.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Begun {
+pub(crate) struct WriteTicket {
     /// Whether the row is the first of its key.
     is_first: bool,
     /// The group's `started` counter, if no other row of the group was in flight.
-    alone_at: Option<u64>,
+    sole_writer_at: Option<u64>,
 }
 
 /// The result of a cache lookup.
@@ -108,7 +108,7 @@ pub(crate) enum Lookup {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissTicket {
     /// The group's `started` counter, if no row was in flight.
-    quiet_at: Option<u64>,
+    idle_at: Option<u64>,
 }
 
 struct Stripe {
@@ -141,7 +141,7 @@ impl RowCache {
         RowCache {
             stripes: std::iter::repeat_with(stripe).take(STRIPES).collect(),
             groups: std::iter::repeat_with(|| Group::new(mark)).take(STRIPES * GROUPS_PER_STRIPE).collect(),
-            presence: Presence::new(bytes_max / PRESENCE_SHARE),
+            key_filter: KeyFilter::new(bytes_max / KEY_FILTER_SHARE),
             absent: AtomicU64::default(),
             elements: AtomicUsize::default(),
             elements_max: bytes_max * ELEMENTS_SHARE,
@@ -156,48 +156,50 @@ impl RowCache {
     }
 
     fn get_hashed(&self, key: KeyRef<'_>, hash: u64) -> Lookup {
-        let place = GroupAt::of(hash);
-        let mut stripe = self.stripes[place.stripe].lock();
-        if let Some(entry) = stripe.table.find_mut(hash, |entry| entry.is_of(key)) {
+        let location = GroupLocation::of(hash);
+        let mut stripe = self.stripes[location.stripe].lock();
+        if let Some(entry) = stripe.table.find_mut(hash, |entry| entry.has_key(key)) {
             entry.visited = true;
             let record = entry.record();
             stripe.hits += 1;
             return Lookup::Hit(record);
         }
-        if !self.presence.may_have(hash) {
+        if !self.key_filter.may_contain(hash) {
             self.absent.fetch_add(1, Ordering::Relaxed);
             return Lookup::Absent;
         }
         stripe.misses += 1;
-        let group = &self.groups[place.group];
-        let begun = group.begun.load(Ordering::SeqCst);
-        Lookup::Miss(MissTicket { quiet_at: (begun == group.done.load(Ordering::SeqCst)).then_some(begun) })
+        let group = &self.groups[location.group];
+        let started = group.started.load(Ordering::SeqCst);
+        Lookup::Miss(MissTicket {
+            idle_at: (started == group.finished.load(Ordering::SeqCst)).then_some(started),
+        })
     }
 
-    /// Prefetches the entries of up to [`TOUCHED_MAX`] key hashes into the CPU cache. Sequential lookups each
+    /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. Sequential lookups each
     /// stall on memory three times; here the stalls overlap. All locks are taken before the first lookup,
     /// because a CPU does not read ahead across a lock acquisition. Contended stripes are skipped, so the
     /// call never blocks.
-    pub(crate) fn touch(&self, hashes: impl Iterator<Item = u64> + Clone) {
-        let mut stripes = [const { None }; TOUCHED_MAX];
+    pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        let mut stripes = [const { None }; PREFETCH_KEYS_MAX];
         for (stripe, hash) in stripes.iter_mut().zip(hashes.clone()) {
-            *stripe = self.stripes[GroupAt::of(hash).stripe].try_lock();
+            *stripe = self.stripes[GroupLocation::of(hash).stripe].try_lock();
         }
-        let mut entries = [const { None }; TOUCHED_MAX];
+        let mut entries = [const { None }; PREFETCH_KEYS_MAX];
         for ((entry, stripe), hash) in entries.iter_mut().zip(&stripes).zip(hashes.clone()) {
             let stripe: Option<&MutexGuard<'_, Stripe>> = stripe.as_ref();
             *entry = stripe.and_then(|stripe| stripe.table.find(hash, |entry| entry.hash == hash));
         }
         let byte = |bytes: &[u8], at| usize::from(bytes.get(at).copied().unwrap_or(0));
-        let touch = |Entry { bytes, collection, .. }: &Entry| {
+        let prefetch = |Entry { bytes, collection, .. }: &Entry| {
             let counts = Arc::strong_count(bytes) ^ collection.as_ref().map_or(0, Arc::strong_count);
             counts ^ byte(bytes, bytes.len() / 2) ^ byte(bytes, bytes.len().wrapping_sub(1))
         };
-        let touched = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
+        let checksum = entries.iter().zip(hashes).fold(0, |sum, (entry, hash)| {
             // A key without an entry will be looked up in the Bloom filter next.
-            sum ^ entry.map_or_else(|| usize::from(self.presence.has(hash)), touch)
+            sum ^ entry.map_or_else(|| usize::from(self.key_filter.has_bits(hash)), prefetch)
         });
-        std::hint::black_box(touched);
+        std::hint::black_box(checksum);
     }
 
     /// Offers the engine's `record` of `key`, read after `ticket` was taken. Returns the record that the
@@ -211,40 +213,40 @@ impl RowCache {
     }
 
     fn fill_hashed(&self, key: KeyRef<'_>, hash: u64, ticket: MissTicket, record: Record) -> Record {
-        let place = GroupAt::of(hash);
-        let mut stripe = self.stripes[place.stripe].lock();
-        if let Some(entry) = stripe.table.find(hash, |entry| entry.is_of(key)) {
+        let location = GroupLocation::of(hash);
+        let mut stripe = self.stripes[location.stripe].lock();
+        if let Some(entry) = stripe.table.find(hash, |entry| entry.has_key(key)) {
             return entry.record();
         }
-        let begun = self.groups[place.group].begun.load(Ordering::SeqCst);
-        if ticket.quiet_at != Some(begun) || !stripe.has_room_for(key, record.head().len()) {
+        let started = self.groups[location.group].started.load(Ordering::SeqCst);
+        if ticket.idle_at != Some(started) || !stripe.fits(key, record.head().len()) {
             return record;
         }
         let mut bytes = Vec::with_capacity(1 + key.key.len() + record.head().len());
         put_entry_key(&mut bytes, key);
         bytes.extend_from_slice(record.head());
-        self.counting_elements(&mut stripe, |stripe| {
-            stripe.insert_absent(hash, key, &bytes, record.collection().cloned());
+        self.with_element_accounting(&mut stripe, |stripe| {
+            stripe.insert_if_absent(hash, key, &bytes, record.collection().cloned());
         });
         record
     }
 
     /// Registers a row that is about to be written to the engine. `may_exist` is the result of
-    /// [`RowCache::knows`].
-    pub(crate) fn begin(&self, hash: u64, is_known: bool) -> Begun {
-        let group = &self.groups[GroupAt::of(hash).group];
-        let at = group.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let is_alone = group.done.load(Ordering::SeqCst) + 1 == at;
-        let is_first = !is_known && !self.presence.insert(hash) && self.presence.is_complete();
-        Begun { is_first, alone_at: is_alone.then_some(at) }
+    /// [`RowCache::may_contain`].
+    pub(crate) fn begin(&self, hash: u64, may_exist: bool) -> WriteTicket {
+        let group = &self.groups[GroupLocation::of(hash).group];
+        let at = group.started.fetch_add(1, Ordering::SeqCst) + 1;
+        let is_sole_writer = group.finished.load(Ordering::SeqCst) + 1 == at;
+        let is_first = !may_exist && !self.key_filter.insert(hash) && self.key_filter.is_complete();
+        WriteTicket { is_first, sole_writer_at: is_sole_writer.then_some(at) }
     }
 
     /// Whether the Bloom filter contains `hash`, for [`RowCache::begin`]. Call it for all rows of a batch
     /// before the first one begins, so that the memory loads overlap.
-    pub(crate) fn knows(&self, hash: u64) -> bool {
+    pub(crate) fn may_contain(&self, hash: u64) -> bool {
         // Also prefetch the counter that `begin` updates.
-        std::hint::black_box(self.groups[GroupAt::of(hash).group].begun.load(Ordering::Relaxed));
-        self.presence.has(hash)
+        std::hint::black_box(self.groups[GroupLocation::of(hash).group].started.load(Ordering::Relaxed));
+        self.key_filter.has_bits(hash)
     }
 
     /// Finishes `row` after it was written to the engine. Returns the change in the key's effective expiry
@@ -252,28 +254,28 @@ impl RowCache {
     pub(crate) fn finish(
         &self,
         hash: u64,
-        begun: Begun,
+        ticket: WriteTicket,
         row: &Row<'_>,
-        counted: &Counted,
+        visibility: &Visibility,
         scratch: &mut Vec<u8>,
-    ) -> Option<Change> {
-        let place = GroupAt::of(hash);
-        let group = &self.groups[place.group];
-        let mut stripe = self.stripes[place.stripe].lock();
-        self.note_loaded(hash, row);
-        let done = group.done.fetch_add(1, Ordering::SeqCst) + 1;
+    ) -> Option<ExpiryTransition> {
+        let location = GroupLocation::of(hash);
+        let group = &self.groups[location.group];
+        let mut stripe = self.stripes[location.stripe].lock();
+        self.forward_to_load(hash, row);
+        let finished = group.finished.fetch_add(1, Ordering::SeqCst) + 1;
         let is_above_mark = group.raise_mark(row.version);
-        let all = group.begun.load(Ordering::SeqCst);
-        let newest = is_above_mark && all == done && row.cell == Cell::Register;
-        let is_whole = newest || begun.is_first && begun.alone_at == Some(all);
-        let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_whole, counted, scratch);
-        let change = self.counting_elements(&mut stripe, merge);
+        let started = group.started.load(Ordering::SeqCst);
+        let is_newest = is_above_mark && started == finished && row.cell == Cell::Register;
+        let is_complete_record = is_newest || ticket.is_first && ticket.sole_writer_at == Some(started);
+        let merge = |stripe: &mut Stripe| stripe.merge(hash, row, is_complete_record, visibility, scratch);
+        let change = self.with_element_accounting(&mut stripe, merge);
         if self.is_loading.load(Ordering::Relaxed) {
-            self.enter_loaded(&mut stripe, &place);
+            self.try_insert_loaded(&mut stripe, &location);
         }
-        let change = change.unwrap_or_else(|| Change {
-            before: begun.is_first.then_some(Life::NONE),
-            after: Life::of_row(row, counted.horizon(row.key.db)),
+        let change = change.unwrap_or_else(|| ExpiryTransition {
+            before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
+            after: EffectiveExpiry::from_row(row, visibility.flush_version(row.key.db)),
         });
         (change.before != Some(change.after)).then_some(change)
     }
@@ -282,87 +284,90 @@ impl RowCache {
     pub(crate) fn finish_long(
         &self,
         hash: u64,
-        begun: Begun,
+        ticket: WriteTicket,
         row: &Row<'_>,
-        horizon: Version,
-    ) -> Option<Change> {
-        let place = GroupAt::of(hash);
-        let mut stripe = self.stripes[place.stripe].lock();
-        self.note_loaded(hash, row);
-        let group = &self.groups[place.group];
+        flush_version: Version,
+    ) -> Option<ExpiryTransition> {
+        let location = GroupLocation::of(hash);
+        let mut stripe = self.stripes[location.stripe].lock();
+        self.forward_to_load(hash, row);
+        let group = &self.groups[location.group];
         group.raise_mark(row.version);
-        group.done.fetch_add(1, Ordering::SeqCst);
-        self.counting_elements(&mut stripe, |stripe| stripe.remove(hash, row.key));
+        group.finished.fetch_add(1, Ordering::SeqCst);
+        self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
         // The previous state is rarely worth tracking: groups with long strings have few keys to recount.
-        Some(Change { before: begun.is_first.then_some(Life::NONE), after: Life::of_row(row, horizon) })
+        Some(ExpiryTransition {
+            before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
+            after: EffectiveExpiry::from_row(row, flush_version),
+        })
     }
 
     /// Passes a finished `row` to the load in progress, if any.
-    fn note_loaded(&self, hash: u64, row: &Row<'_>) {
+    fn forward_to_load(&self, hash: u64, row: &Row<'_>) {
         if self.is_loading.load(Ordering::Relaxed) {
-            self.loading.finished(hash, row);
+            self.loading.buffer_row(hash, row);
         }
     }
 
     /// Ends a row that began but was not written.
     pub(crate) fn abandon(&self, hash: u64) {
-        let place = GroupAt::of(hash);
-        let _stripe = self.stripes[place.stripe].lock();
-        self.groups[place.group].done.fetch_add(1, Ordering::SeqCst);
+        let location = GroupLocation::of(hash);
+        let _stripe = self.stripes[location.stripe].lock();
+        self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Adds the hash of a key that the engine has to the Bloom filter.
-    pub(crate) fn learn(&self, hash: u64) {
-        self.presence.insert(hash);
+    pub(crate) fn add_to_filter(&self, hash: u64) {
+        self.key_filter.insert(hash);
     }
 
     /// Records whether the Bloom filter contains every key of the engine.
-    pub(crate) fn set_all_learnt(&self, are_all: bool) {
-        self.presence.set_complete(are_all);
+    pub(crate) fn set_filter_complete(&self, is_complete: bool) {
+        self.key_filter.set_complete(is_complete);
     }
 
     /// Whether the Bloom filter contains every key of the engine.
-    pub(crate) fn are_all_learnt(&self) -> bool {
-        self.presence.is_complete()
+    pub(crate) fn is_filter_complete(&self) -> bool {
+        self.key_filter.is_complete()
     }
 
     /// The number of keys up to which the Bloom filter is useful.
-    pub(crate) fn learnt_max(&self) -> usize {
-        self.presence.keys_max()
+    pub(crate) fn filter_keys_max(&self) -> usize {
+        self.key_filter.keys_max()
     }
 
-    /// The group index of `hash`. Keys of the same group exclude each other in [`RowCache::begin_alone`].
-    pub(crate) fn place(&self, hash: u64) -> usize {
-        GroupAt::of(hash).group
+    /// The group index of `hash`. Keys of the same group exclude each other in [`RowCache::begin_exclusive`].
+    pub(crate) fn group_index(&self, hash: u64) -> usize {
+        GroupLocation::of(hash).group
     }
 
     /// Like [`RowCache::begin`], for deleting rows. Returns `false`, and begins nothing, if a row of the
     /// group is in flight.
-    pub(crate) fn begin_alone(&self, hash: u64) -> bool {
-        let place = GroupAt::of(hash);
-        let _stripe = self.stripes[place.stripe].lock();
-        let Group { begun, done, .. } = &self.groups[place.group];
-        let done = done.load(Ordering::SeqCst);
-        begun.compare_exchange(done, done + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
+    pub(crate) fn begin_exclusive(&self, hash: u64) -> bool {
+        let location = GroupLocation::of(hash);
+        let _stripe = self.stripes[location.stripe].lock();
+        let Group { started, finished, .. } = &self.groups[location.group];
+        let finished = finished.load(Ordering::SeqCst);
+        started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
     /// Ends a sweep, which began as one row: applies `swept` to the entry unless the entry has a newer
     /// register. Returns whether the swept row was the newest, as far as the cache knows.
     pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
-        let place = GroupAt::of(hash);
-        let mut stripe = self.stripes[place.stripe].lock();
+        let location = GroupLocation::of(hash);
+        let mut stripe = self.stripes[location.stripe].lock();
         self.cancel_loading(hash);
-        self.groups[place.group].done.fetch_add(1, Ordering::SeqCst);
-        self.counting_elements(&mut stripe, |stripe| stripe.sweep(hash, swept))
+        self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
+        self.with_element_accounting(&mut stripe, |stripe| stripe.sweep(hash, swept))
     }
 
     /// Ends a deletion of rows of `key`, which began as one row, and removes the key's entry.
     pub(crate) fn remove(&self, hash: u64, key: KeyRef<'_>) {
-        let place = GroupAt::of(hash);
-        let mut stripe = self.stripes[place.stripe].lock();
+        let location = GroupLocation::of(hash);
+        let mut stripe = self.stripes[location.stripe].lock();
         self.cancel_loading(hash);
-        self.groups[place.group].done.fetch_add(1, Ordering::SeqCst);
-        self.counting_elements(&mut stripe, |stripe| stripe.remove(hash, key));
+        self.groups[location.group].finished.fetch_add(1, Ordering::SeqCst);
+        self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, key));
     }
 
     /// The size of the largest collection worth loading, in bytes. Leaves headroom for growth.
@@ -372,17 +377,17 @@ impl RowCache {
 
     /// Runs `work` on a stripe and updates the total size of elements. If the total exceeds its budget,
     /// evicts collections that were not used recently.
-    fn counting_elements<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
+    fn with_element_accounting<R>(&self, stripe: &mut Stripe, work: impl FnOnce(&mut Stripe) -> R) -> R {
         let before = stripe.elements;
         let result = work(stripe);
         if before == 0 && stripe.elements == 0 {
             return result;
         }
-        let all = self.elements.fetch_add(stripe.elements.wrapping_sub(before), Ordering::Relaxed);
-        let all = all.wrapping_add(stripe.elements.wrapping_sub(before));
-        if all > self.elements_max && stripe.elements > self.elements_max / STRIPES {
+        let total = self.elements.fetch_add(stripe.elements.wrapping_sub(before), Ordering::Relaxed);
+        let total = total.wrapping_add(stripe.elements.wrapping_sub(before));
+        if total > self.elements_max && stripe.elements > self.elements_max / STRIPES {
             let before = stripe.elements;
-            stripe.shed_elements();
+            stripe.evict_collections();
             self.elements.fetch_sub(before - stripe.elements, Ordering::Relaxed);
         }
         result
@@ -411,25 +416,25 @@ impl Stripe {
         &mut self,
         hash: u64,
         row: &Row<'_>,
-        is_whole: bool,
-        counted: &Counted,
+        is_complete_record: bool,
+        visibility: &Visibility,
         scratch: &mut Vec<u8>,
-    ) -> Option<Change> {
+    ) -> Option<ExpiryTransition> {
         scratch.clear();
-        let Some(entry) = self.table.find_mut(hash, |entry| entry.is_of(row.key)) else {
-            if is_whole && self.has_room_for(row.key, row.bytes()) {
+        let Some(entry) = self.table.find_mut(hash, |entry| entry.has_key(row.key)) else {
+            if is_complete_record && self.fits(row.key, row.bytes()) {
                 put_entry_key(scratch, row.key);
                 let mut builder = RecordBuilder::default();
                 builder.add(row);
                 builder.encode_into(scratch);
                 let collection = builder.elements().map(|elements| Arc::new(Collection::from(elements)));
-                self.insert_absent(hash, row.key, scratch, collection);
+                self.insert_if_absent(hash, row.key, scratch, collection);
             }
             return None;
         };
         if matches!(row.cell, Cell::Patch | Cell::Element { .. }) {
             let before = entry.elements_bytes();
-            let change = elements::merge(entry, row, counted);
+            let change = elements::merge(entry, row, visibility);
             let after = entry.elements_bytes();
             self.elements = self.elements - before + after;
             // Evict a collection that outgrows the whole cache, even a hot one, if its elements can be read
@@ -437,15 +442,17 @@ impl Stripe {
             // in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
             if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_SHARE))
-                && matches!(kind(), Some(Kind::Hash | Kind::Set | Kind::SortedSet))
+                && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))
             {
                 self.remove(hash, row.key);
             }
             return Some(change);
         }
         let before = entry.elements_bytes();
-        let old = entry.weight();
-        let Some(change) = merge_into(entry, row, counted, scratch) else { return Some(Change::NONE) };
+        let old = entry.size();
+        let Some(change) = merge_into(entry, row, visibility, scratch) else {
+            return Some(ExpiryTransition::NONE);
+        };
         let new = scratch.len() + ENTRY_OVERHEAD_BYTES;
         if new > self.bytes_max / ENTRY_SHARE_MAX {
             self.remove(hash, row.key);
@@ -466,54 +473,54 @@ impl Stripe {
         Some(change)
     }
 
-    fn has_room_for(&self, key: KeyRef<'_>, record_bytes: usize) -> bool {
+    fn fits(&self, key: KeyRef<'_>, record_bytes: usize) -> bool {
         1 + key.key.len() + record_bytes + ENTRY_OVERHEAD_BYTES <= self.bytes_max / ENTRY_SHARE_MAX
     }
 
     /// Inserts an entry of `bytes`, unless the key already has one.
-    fn insert_absent(
+    fn insert_if_absent(
         &mut self,
         hash: u64,
         key: KeyRef<'_>,
         bytes: &[u8],
         collection: Option<Arc<Collection>>,
     ) {
-        let weight = bytes.len() + ENTRY_OVERHEAD_BYTES;
+        let entry_bytes = bytes.len() + ENTRY_OVERHEAD_BYTES;
         let Ok(start) = u32::try_from(1 + key.key.len()) else { return };
         if let TableEntry::Vacant(vacant) =
-            self.table.entry(hash, |entry| entry.is_of(key), |entry| entry.hash)
+            self.table.entry(hash, |entry| entry.has_key(key), |entry| entry.hash)
         {
             let entry = Entry { hash, bytes: Arc::from(bytes), start, visited: false, collection };
             self.elements += entry.elements_bytes();
             vacant.insert(entry);
-            self.bytes += weight;
+            self.bytes += entry_bytes;
             self.evict();
         }
     }
 
     fn remove(&mut self, hash: u64, key: KeyRef<'_>) {
-        if let Ok(occupied) = self.table.find_entry(hash, |entry| entry.is_of(key)) {
+        if let Ok(occupied) = self.table.find_entry(hash, |entry| entry.has_key(key)) {
             let (entry, _) = occupied.remove();
-            self.bytes -= entry.weight();
+            self.bytes -= entry.size();
             self.elements -= entry.elements_bytes();
         }
     }
 
     /// Evicts the entries with elements that were not looked up since the previous call.
-    fn shed_elements(&mut self) {
+    fn evict_collections(&mut self) {
         let (mut bytes, mut elements) = (0, 0);
         self.table.retain(|entry| {
-            let stays = entry.collection.is_none() || std::mem::take(&mut entry.visited);
-            if !stays {
-                (bytes, elements) = (bytes + entry.weight(), elements + entry.elements_bytes());
+            let is_retained = entry.collection.is_none() || std::mem::take(&mut entry.visited);
+            if !is_retained {
+                (bytes, elements) = (bytes + entry.size(), elements + entry.elements_bytes());
             }
-            stays
+            is_retained
         });
         (self.bytes, self.elements) = (self.bytes - bytes, self.elements - elements);
     }
 
     fn sweep(&mut self, hash: u64, swept: &Row<'_>) -> bool {
-        let Some(entry) = self.table.find_mut(hash, |entry| entry.is_of(swept.key)) else { return true };
+        let Some(entry) = self.table.find_mut(hash, |entry| entry.has_key(swept.key)) else { return true };
         let record = entry.record();
         if record.base() != swept.version {
             return false;
@@ -522,12 +529,12 @@ impl Stripe {
             self.remove(hash, swept.key);
             return true;
         }
-        let old = entry.weight();
+        let old = entry.size();
         let mut bytes = Vec::new();
         put_entry_key(&mut bytes, swept.key);
         encode_row(swept, &mut bytes);
         entry.bytes = Arc::from(bytes);
-        self.bytes = self.bytes - old + entry.weight();
+        self.bytes = self.bytes - old + entry.size();
         true
     }
 
@@ -539,7 +546,7 @@ impl Stripe {
             match self.table.get_bucket_mut(self.hand) {
                 Some(entry) if entry.visited => entry.visited = false,
                 Some(entry) => {
-                    self.bytes -= entry.weight();
+                    self.bytes -= entry.size();
                     self.elements -= entry.elements_bytes();
                     if let Ok(occupied) = self.table.get_bucket_entry(self.hand) {
                         occupied.remove();

@@ -19,10 +19,10 @@
 //!
 //! Varints are LEB128 in shortest form. In value format 0, the top two bits of the first byte are clear.
 
-use crate::elements::{Kind, Place};
+use crate::elements::{ElementId, ElementKind};
 use crate::error::StorageError;
 use crate::key::KeyRef;
-use crate::row::{Body, Cell, Form, Row};
+use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::siblings::SiblingSet;
 use crate::varint;
 use crate::version::{Hlc, UnixMillis, Version};
@@ -41,7 +41,7 @@ const BODY_COUNTER: u8 = 3;
 const BODY_SIBLINGS: u8 = 4;
 const BODY_IN_PARTS: u8 = 5;
 /// The code of the string encoding is added to this.
-const BODY_FORMED: u8 = 5;
+const BODY_WITH_ENCODING: u8 = 5;
 const BODY_MASK: u8 = 0x0f;
 const FLAG_EXPIRY: u8 = 0x10;
 
@@ -73,7 +73,7 @@ pub(crate) struct RowValue<'a> {
     /// An empty string if the value is stored in parts.
     pub(crate) body: Body<'a>,
     /// The string's length if it is stored in parts, otherwise 0.
-    pub(crate) in_parts: usize,
+    pub(crate) parts_bytes: usize,
 }
 
 /// Appends the value of a part's entry.
@@ -102,9 +102,9 @@ pub(crate) fn put_row_key(out: &mut Vec<u8>, row: &Row<'_>) {
             out.push(KIND_COUNTER);
             out.extend_from_slice(&actor.to_be_bytes());
         }
-        Cell::Element { place } => {
-            out.extend_from_slice(&[KIND_ELEMENT, place.kind as u8]);
-            out.extend_from_slice(&place.at.to_be_bytes());
+        Cell::Element { id } => {
+            out.extend_from_slice(&[KIND_ELEMENT, id.kind as u8]);
+            out.extend_from_slice(&id.raw.to_be_bytes());
         }
         Cell::Register => out.push(KIND_REGISTER),
         Cell::Patch => out.push(KIND_PATCH),
@@ -146,7 +146,7 @@ pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
         Body::Tombstone => BODY_TOMBSTONE,
         Body::Value(bytes) if is_in_parts(row, bytes) => BODY_IN_PARTS,
         Body::Value(_) => BODY_VALUE,
-        Body::Formed(form, _) => BODY_FORMED + Form::code(Some(form)),
+        Body::ValueWithEncoding(encoding, _) => BODY_WITH_ENCODING + StringEncoding::code(Some(encoding)),
         Body::Counter { .. } => BODY_COUNTER,
         Body::Siblings { .. } => BODY_SIBLINGS,
     };
@@ -162,7 +162,7 @@ pub(crate) fn put_row_value(out: &mut Vec<u8>, row: &Row<'_>) {
         Body::Value(bytes) if is_in_parts(row, bytes) => {
             out.extend_from_slice(&(bytes.len() as u64).to_be_bytes());
         }
-        Body::Value(bytes) | Body::Formed(_, bytes) => out.extend_from_slice(bytes),
+        Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => out.extend_from_slice(bytes),
         Body::Counter { base, sum } => {
             put_base(out, base);
             out.extend_from_slice(&sum.to_be_bytes());
@@ -179,7 +179,7 @@ pub(crate) fn row_value_bytes(row: &Row<'_>) -> usize {
     let body = match row.body {
         Body::Tombstone => 0,
         Body::Value(bytes) if is_in_parts(row, bytes) => 8,
-        Body::Value(bytes) | Body::Formed(_, bytes) => bytes.len(),
+        Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => bytes.len(),
         Body::Counter { .. } => 24,
         Body::Siblings { set, .. } => VERSION_BYTES + set.len(),
     };
@@ -188,12 +188,12 @@ pub(crate) fn row_value_bytes(row: &Row<'_>) -> usize {
 
 /// Decodes a row key.
 pub(crate) fn decode_row_key(bytes: &[u8]) -> Result<RowKey<'_>, StorageError> {
-    row_key(bytes).ok_or_else(|| StorageError::damaged("malformed row key"))
+    row_key(bytes).ok_or_else(|| StorageError::corrupt("malformed row key"))
 }
 
 /// Decodes a row value.
 pub(crate) fn decode_row_value(bytes: &[u8]) -> Result<RowValue<'_>, StorageError> {
-    row_value(bytes).ok_or_else(|| StorageError::damaged("malformed row value"))
+    row_value(bytes).ok_or_else(|| StorageError::corrupt("malformed row value"))
 }
 
 /// Assembles a row from its decoded key and value. `key` must be the key that the row belongs to.
@@ -215,8 +215,8 @@ fn row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
         KIND_ELEMENT => {
             let (&kind, rest) = rest.split_first()?;
             let (at, rest) = rest.split_first_chunk::<16>()?;
-            let place = Place { kind: Kind::of_code(kind)?, at: u128::from_be_bytes(*at) };
-            (Cell::Element { place }, rest)
+            let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*at) };
+            (Cell::Element { id }, rest)
         }
         KIND_PART => {
             let (index, rest) = rest.split_first_chunk::<4>()?;
@@ -237,23 +237,23 @@ fn row_key(bytes: &[u8]) -> Option<RowKey<'_>> {
 }
 
 fn row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
-    let (&head, mut rest) = bytes.split_first()?;
-    if head & !(BODY_MASK | FLAG_EXPIRY) != 0 {
+    let (&header, mut rest) = bytes.split_first()?;
+    if header & !(BODY_MASK | FLAG_EXPIRY) != 0 {
         return None;
     }
     let mut expiry = None;
-    if head & FLAG_EXPIRY != 0 {
+    if header & FLAG_EXPIRY != 0 {
         let (at, after) = rest.split_first_chunk::<8>()?;
         expiry = Some(UnixMillis(u64::from_be_bytes(*at)));
         rest = after;
     }
-    let mut in_parts = 0;
-    let body = match head & BODY_MASK {
+    let mut parts_bytes = 0;
+    let body = match header & BODY_MASK {
         BODY_TOMBSTONE if rest.is_empty() => Body::Tombstone,
         BODY_VALUE => Body::Value(rest),
         BODY_IN_PARTS => {
             let length: &[u8; 8] = rest.try_into().ok()?;
-            in_parts = usize::try_from(u64::from_be_bytes(*length)).ok()?;
+            parts_bytes = usize::try_from(u64::from_be_bytes(*length)).ok()?;
             Body::Value(&[])
         }
         BODY_COUNTER => {
@@ -267,9 +267,9 @@ fn row_value(bytes: &[u8]) -> Option<RowValue<'_>> {
             SiblingSet::decode(set).ok()?;
             Body::Siblings { base, set }
         }
-        kind => Body::string(rest, Form::of_code(kind.checked_sub(BODY_FORMED)?)?),
+        kind => Body::string(rest, StringEncoding::from_code(kind.checked_sub(BODY_WITH_ENCODING)?)?),
     };
-    Some(RowValue { expiry, body, in_parts })
+    Some(RowValue { expiry, body, parts_bytes })
 }
 
 fn put_base(out: &mut Vec<u8>, base: Version) {
@@ -310,7 +310,7 @@ pub(crate) fn decode_expiry_key(bytes: &[u8]) -> Result<(UnixMillis, RowKey<'_>)
     let parts = bytes
         .split_first_chunk::<8>()
         .and_then(|(at, key)| Some((UnixMillis(u64::from_be_bytes(*at)), row_key(key)?)));
-    parts.ok_or_else(|| StorageError::damaged("malformed key in the expiry index"))
+    parts.ok_or_else(|| StorageError::corrupt("malformed key in the expiry index"))
 }
 
 #[cfg(test)]

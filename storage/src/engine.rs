@@ -7,12 +7,12 @@ pub(crate) mod rocks;
 use std::path::Path;
 
 use crate::batch::Batch;
-use crate::elements::Place;
+use crate::disk_space::DiskSpace;
+use crate::elements::ElementId;
 use crate::encode::{KIND_ELEMENT, KIND_REGISTER, VERSION_BYTES, decode_row_key};
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::room::Space;
-use crate::stats::{DamageStats, EngineStats};
+use crate::stats::{CorruptionStats, EngineStats};
 use crate::tree::PrefixRange;
 
 /// The storage tiers that a read may access.
@@ -23,7 +23,7 @@ pub(crate) enum Tier {
     /// Memory and disk.
     Disk,
     /// Memory and disk, without filling the block cache. For long values that are rarely read.
-    Past,
+    DiskUncached,
 }
 
 /// Where a walk continues after an entry.
@@ -36,7 +36,7 @@ pub(crate) enum Advance {
     /// After all rows of this row's key.
     NextKey,
     /// At the given element of this row's key, which must sort after the current row.
-    Element(Place),
+    Element(ElementId),
     /// After all elements of this row's key.
     Register,
     /// The walk ends.
@@ -45,7 +45,7 @@ pub(crate) enum Advance {
 
 /// How a walk ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Walk {
+pub(crate) enum WalkResult {
     /// The walk reached its end, or the visitor stopped it.
     Done,
     /// The walk would have needed disk I/O ([`Tier::Memory`] only).
@@ -57,10 +57,11 @@ pub(crate) enum Walk {
 pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageError> + 'a;
 
 /// Writes a final batch to the salvaged copy, and replaces the corrupt database with it.
-pub(crate) type Replace<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
-/// Receives the prefix ranges that cover all unreadable rows, and calls [`Replace`] to install the salvaged
+pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
+/// Receives the prefix ranges that cover all unreadable rows, and calls [`InstallCopy`] to install the salvaged
 /// copy.
-pub(crate) type Finish<'a> = dyn FnMut(&[PrefixRange], &mut Replace<'_>) -> Result<(), StorageError> + 'a;
+pub(crate) type FinishSalvage<'a> =
+    dyn FnMut(&[PrefixRange], &mut InstallCopy<'_>) -> Result<(), StorageError> + 'a;
 
 /// A sorted, durable map with atomic batches.
 ///
@@ -75,12 +76,12 @@ pub(crate) trait Engine: Send + Sync {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError>;
 
     /// Backpressure: blocks while the flush backlog is so large that writes would soon stall.
-    fn make_room(&self) -> Result<(), StorageError> {
+    fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
     /// Walks the entries of the row family that begin with `key`, the common prefix of one key's rows.
-    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<Walk, StorageError>;
+    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError>;
 
     /// Walks the entries of `family` in order, from `start` to `end` (exclusive; unbounded if `None`).
     fn walk_range(
@@ -97,8 +98,8 @@ pub(crate) trait Engine: Send + Sync {
     /// Persists all earlier writes to stable storage.
     fn sync(&self) -> Result<(), StorageError>;
 
-    /// Disk size and free space; [`Space::ENDLESS`] if unknown.
-    fn space(&self) -> Space;
+    /// Disk size and free space; [`DiskSpace::UNLIMITED`] if unknown.
+    fn space(&self) -> DiskSpace;
 
     /// Resumes writes after they were stopped by a full disk. Call it once space is available.
     fn make_writable(&self) -> Result<(), StorageError> {
@@ -106,7 +107,7 @@ pub(crate) trait Engine: Send + Sync {
     }
 
     /// Releases resources that reads have cached and that were not used since the last call.
-    fn release(&self);
+    fn release_idle(&self);
 
     /// Verifies that the column family IDs in batches match the engine's. Called before the first write.
     fn check(&self) -> Result<(), StorageError> {
@@ -117,20 +118,20 @@ pub(crate) trait Engine: Send + Sync {
     fn stats(&self) -> EngineStats;
 
     /// Statistics on detected corruption.
-    fn damage(&self) -> DamageStats {
-        DamageStats::default()
+    fn corruption_stats(&self) -> CorruptionStats {
+        CorruptionStats::default()
     }
 
     /// Salvages a corrupt database by replacing it with a copy of all readable data. Reads and writes
     /// continue except during the final switch. If the node `has_replicas` to repair from, the copy keeps no
     /// rows in unreadable ranges, because the remaining rows may be stale.
-    fn mend(&self, _has_replicas: bool, _finish: &mut Finish<'_>) -> Result<(), StorageError> {
+    fn salvage(&self, _has_replicas: bool, _finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
         Ok(())
     }
 
     /// Creates a database in the new directory `to` that contains all earlier writes.
     fn checkpoint(&self, _to: &Path) -> Result<(), StorageError> {
-        Err(StorageError::Failed { what: "the in-memory engine does not support checkpoints".into() })
+        Err(StorageError::Failed { detail: "the in-memory engine does not support checkpoints".into() })
     }
 
     /// Flushes the memtables and runs a full compaction, dropping superseded rows. For tests and maintenance.
@@ -170,15 +171,15 @@ pub(crate) fn walk(
                 cell.clear();
                 let shared = key.len().saturating_sub(VERSION_BYTES);
                 cell.extend_from_slice(key.get(..shared).unwrap_or_default());
-                leave_cell(cursor, &mut cell);
+                skip_cell(cursor, &mut cell);
             }
-            leap @ (Advance::NextKey | Advance::Element(_) | Advance::Register) => {
+            target @ (Advance::NextKey | Advance::Element(_) | Advance::Register) => {
                 cell.clear();
                 cell.extend_from_slice(key.get(..decode_row_key(key)?.key_bytes).unwrap_or_default());
-                match leap {
-                    Advance::Element(place) => {
+                match target {
+                    Advance::Element(id) => {
                         cell.push(KIND_ELEMENT);
-                        place.put(&mut cell);
+                        id.put(&mut cell);
                     }
                     Advance::Register => cell.push(KIND_REGISTER),
                     // Greater than every cell kind.
@@ -192,7 +193,7 @@ pub(crate) fn walk(
 }
 
 /// Moves to the first entry that does not begin with `cell`.
-fn leave_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
+fn skip_cell(cursor: &mut impl Cursor, cell: &mut Vec<u8>) {
     for _ in 0..STEPS_BEFORE_SEEK {
         cursor.advance();
         if !cursor.entry().is_some_and(|(key, _)| key.starts_with(cell)) {

@@ -11,13 +11,13 @@ pub enum StorageError {
     #[error("storage rejects all writes until the node restarts, because a write failed: {reason}")]
     Poisoned { reason: String },
     /// The disk is full. Nothing was written, and the write may be retried once space is available.
-    #[error("the disk is full: {what}")]
-    Full { what: String },
+    #[error("the disk is full: {detail}")]
+    Full { detail: String },
     /// Data on disk is corrupt. This read fails, but other keys may be intact.
-    #[error("corrupt data on disk: {what}")]
-    Damaged {
+    #[error("corrupt data on disk: {detail}")]
+    Corrupt {
         /// A description of the corruption.
-        what: String,
+        detail: String,
     },
     /// This node may have lost some of the requested rows, and anti-entropy has not restored them yet. Read
     /// from other replicas.
@@ -37,12 +37,12 @@ pub enum StorageError {
     #[error("the data directory {} is in use by another process", dir.display())]
     InUse { dir: PathBuf },
     /// The operating system or the engine failed to perform a read or to open the directory.
-    #[error("storage error: {what}")]
-    Failed { what: String },
+    #[error("storage error: {detail}")]
+    Failed { detail: String },
 }
 
 impl StorageError {
-    pub(crate) fn damaged(what: impl Into<String>) -> StorageError {
-        StorageError::Damaged { what: what.into() }
+    pub(crate) fn corrupt(detail: impl Into<String>) -> StorageError {
+        StorageError::Corrupt { detail: detail.into() }
     }
 }

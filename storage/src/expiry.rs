@@ -10,7 +10,7 @@ use crate::version::{UnixMillis, Version};
 
 /// An expiry index entry that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Due {
+pub struct DueEntry {
     /// The expiry time of the row, or of its earliest sibling that had not been swept when the entry was
     /// written.
     pub expiry: UnixMillis,
@@ -21,7 +21,7 @@ pub struct Due {
     pub version: Version,
 }
 
-/// A position in the expiry index, from which [`Store::expired_behind`](crate::Store::expired_after)
+/// A position in the expiry index, from which [`Store::expired_after`](crate::Store::expired_after)
 /// continues.
 #[derive(Clone, Debug)]
 pub struct ExpiryCursor(pub(crate) Vec<u8>);
@@ -40,7 +40,7 @@ pub(crate) fn due(
     after: Vec<u8>,
     now: UnixMillis,
     limit: usize,
-) -> Result<(Vec<Due>, Vec<u8>), StorageError> {
+) -> Result<(Vec<DueEntry>, Vec<u8>), StorageError> {
     let mut start = after.clone();
     if !start.is_empty() {
         start.push(0);
@@ -52,7 +52,13 @@ pub(crate) fn due(
             return Ok(Advance::Stop);
         }
         let (expiry, row) = decode_expiry_key(key)?;
-        due.push(Due { expiry, db: row.db, key: row.key.to_vec(), cell: row.cell, version: row.version });
+        due.push(DueEntry {
+            expiry,
+            db: row.db,
+            key: row.key.to_vec(),
+            cell: row.cell,
+            version: row.version,
+        });
         last.clear();
         last.extend_from_slice(key);
         Ok(Advance::Next)
@@ -61,7 +67,7 @@ pub(crate) fn due(
 }
 
 /// Appends the index key of `due`.
-pub(crate) fn put_due(out: &mut Vec<u8>, due: &Due) {
+pub(crate) fn put_index_key(out: &mut Vec<u8>, due: &DueEntry) {
     let key = KeyRef::new(due.db, &due.key);
     let row =
         Row { key, cell: due.cell, version: due.version, expiry: Some(due.expiry), body: Body::Tombstone };

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Hints are a set of keys per target, not a log: a key written a thousand times has one hint. A hint is
-//! committed in the same batch as its row. An in-memory index ([`HintTallies`]) keeps these writes blind. For
+//! committed in the same batch as its row. An in-memory index ([`HintIndex`]) keeps these writes blind. For
 //! each target it holds the key hashes, which give exact counts and sizes without a read, and the oldest
 //! timestamp.
 //!
@@ -38,7 +38,7 @@ use crate::version::{Hlc, Version};
 /// Length of a hint's value.
 pub(crate) const VALUE_BYTES: usize = 16;
 /// Length of the fields that precede the user key in a hint's key.
-const HEAD_BYTES: usize = 8 + 4 + 1;
+const HEADER_BYTES: usize = 8 + 4 + 1;
 /// Estimated size of a hint beyond its key: the rest of its entry, engine overhead, and its hash in the
 /// index.
 const OVERHEAD_BYTES: u64 = 64;
@@ -52,13 +52,13 @@ pub struct Hint {
     /// Timestamp of the missed row; if there are several, the one recorded last.
     pub missed: Hlc,
     /// Sequence number that distinguishes this hint from earlier and later hints for the same key.
-    pub stamp: u64,
+    pub sequence: u64,
 }
 
 impl Hint {
     /// Encodes a hint's value.
-    pub(crate) fn value(missed: Hlc, stamp: u64) -> [u8; VALUE_BYTES] {
-        (u128::from(missed.0) << 64 | u128::from(stamp)).to_be_bytes()
+    pub(crate) fn value(missed: Hlc, sequence: u64) -> [u8; VALUE_BYTES] {
+        (u128::from(missed.0) << 64 | u128::from(sequence)).to_be_bytes()
     }
 
     /// The key with its ring position.
@@ -78,7 +78,7 @@ pub struct HintStats {
     /// Lower bound on the missed timestamps; exact as of the last pass of [`crate::Store::expire_hints`].
     pub oldest: Hlc,
     /// Lower bound on the sequence numbers of all future hints for this node.
-    pub next_stamp: u64,
+    pub next_sequence: u64,
 }
 
 /// Hint counters since the store was opened.
@@ -87,7 +87,7 @@ pub struct HintCounts {
     /// Approximate current size of all hints.
     pub bytes: u64,
     /// Hints committed, including those that replaced a hint for the same key.
-    pub kept: u64,
+    pub stored: u64,
     /// Hints removed after delivery to their target.
     pub replayed: u64,
     /// Hints not stored, because the size limit was reached or the target has been down too long. Their slots
@@ -96,14 +96,14 @@ pub struct HintCounts {
     /// Hints removed because of their age. Their slots are marked for repair.
     pub expired: u64,
     /// Keys whose fallback rows were deleted after handoff to their owners.
-    pub forgotten: u64,
+    pub handed_off: u64,
 }
 
 /// The progress of a pass of [`crate::Store::expire_hints`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpiryPass {
     /// Nodes that no longer own any slot. Their hints are removed regardless of age.
-    gone: BTreeSet<u64>,
+    departed: BTreeSet<u64>,
     /// The key of the last hint examined; initially empty.
     after: Vec<u8>,
     /// The oldest missed timestamp seen for each target.
@@ -120,7 +120,7 @@ pub(crate) fn put_key(out: &mut Vec<u8>, target: u64, key: KeyRef<'_>) {
 
 /// How many bytes [`put_key`] appends.
 pub(crate) fn key_bytes(key: KeyRef<'_>) -> usize {
-    HEAD_BYTES + key.key.len()
+    HEADER_BYTES + key.key.len()
 }
 
 pub(crate) fn mark_name(slot: Slot) -> String {
@@ -132,11 +132,12 @@ fn decode(key: &[u8], value: &[u8]) -> Result<(u64, Hint), StorageError> {
     let parts = key.split_first_chunk::<8>().and_then(|(target, rest)| {
         let (_prefix, rest) = rest.split_first_chunk::<4>()?;
         let (&db, key) = rest.split_first()?;
-        let (missed, stamp) = value.split_first_chunk::<8>()?;
-        let (missed, stamp) = (Hlc(u64::from_be_bytes(*missed)), u64::from_be_bytes(stamp.try_into().ok()?));
-        Some((u64::from_be_bytes(*target), Hint { db, key: key.to_vec(), missed, stamp }))
+        let (missed, sequence) = value.split_first_chunk::<8>()?;
+        let (missed, sequence) =
+            (Hlc(u64::from_be_bytes(*missed)), u64::from_be_bytes(sequence.try_into().ok()?));
+        Some((u64::from_be_bytes(*target), Hint { db, key: key.to_vec(), missed, sequence }))
     });
-    parts.ok_or_else(|| StorageError::damaged("malformed hint"))
+    parts.ok_or_else(|| StorageError::corrupt("malformed hint"))
 }
 
 /// Up to `limit` hints for `target` in ring order, starting after `after`, or at the first hint if it is
@@ -175,7 +176,7 @@ pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageErro
         let slot = name.get(MARK_PREFIX.len()..).and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
         let clock = value.try_into().ok().map(|bytes| Hlc(u64::from_be_bytes(bytes)));
         let (Some(slot), Some(clock)) = (slot, clock) else {
-            return Err(StorageError::damaged("malformed repair mark"));
+            return Err(StorageError::corrupt("malformed repair mark"));
         };
         marks.push((slot, clock));
         Ok(Advance::Next)
@@ -185,7 +186,7 @@ pub(crate) fn marks(engine: &dyn Engine) -> Result<Vec<(Slot, Hlc)>, StorageErro
 
 /// The in-memory index of one target's hints.
 #[derive(Debug, Default)]
-struct Tally {
+struct TargetIndex {
     /// The oldest missed timestamp, by key hash; 0 if it is unknown because the store has been reopened
     /// since.
     keys: HashMap<u64, Hlc>,
@@ -193,12 +194,12 @@ struct Tally {
     oldest: Hlc,
 }
 
-impl Tally {
+impl TargetIndex {
     /// Adds a hint. Returns the number of bytes added.
     fn add(&mut self, hash: u64, key_len: usize, missed: Hlc) -> u64 {
         self.oldest = if self.keys.is_empty() { missed } else { self.oldest.min(missed) };
-        let known = self.keys.entry(hash).and_modify(|first| *first = missed.min(*first));
-        let Entry::Vacant(new) = known else { return 0 };
+        let entry = self.keys.entry(hash).and_modify(|first| *first = missed.min(*first));
+        let Entry::Vacant(new) = entry else { return 0 };
         new.insert(missed);
         let bytes = bytes_of(key_len);
         self.bytes += bytes;
@@ -222,48 +223,48 @@ fn bytes_of(key_len: usize) -> u64 {
 
 /// The in-memory index of all hints.
 #[derive(Debug, Default)]
-pub(crate) struct HintTallies {
+pub(crate) struct HintIndex {
     /// Held shared by commits that carry hints, and exclusively while a removal is written.
-    order: RwLock<()>,
+    commit_lock: RwLock<()>,
     /// Serializes removals.
-    removing: Mutex<()>,
+    removal_lock: Mutex<()>,
     /// The hints and repair marks committed since the current removal began.
-    kept_since: Mutex<Option<Kept>>,
-    tallies: Mutex<BTreeMap<u64, Tally>>,
+    concurrent_commits: Mutex<Option<ConcurrentCommits>>,
+    targets: Mutex<BTreeMap<u64, TargetIndex>>,
     /// Targets for which no hints are stored.
     closed: RwLock<BTreeSet<u64>>,
     /// The sequence number of the next hint.
-    stamp: AtomicU64,
+    sequence: AtomicU64,
     bytes: AtomicU64,
     bytes_max: AtomicU64,
-    kept: AtomicU64,
+    stored: AtomicU64,
     replayed: AtomicU64,
     dropped: AtomicU64,
     expired: AtomicU64,
-    forgotten: AtomicU64,
+    handed_off: AtomicU64,
 }
 
-impl HintTallies {
+impl HintIndex {
     /// Builds the index by reading all hints in `engine`.
-    pub(crate) fn open(engine: &dyn Engine, bytes_max: u64) -> Result<HintTallies, StorageError> {
-        let mut tallies: BTreeMap<u64, Tally> = BTreeMap::new();
-        let (mut bytes, mut newest_stamp) = (0, 0);
+    pub(crate) fn open(engine: &dyn Engine, bytes_max: u64) -> Result<HintIndex, StorageError> {
+        let mut targets: BTreeMap<u64, TargetIndex> = BTreeMap::new();
+        let (mut bytes, mut newest_sequence) = (0, 0);
         engine.walk_range(Family::Hints, &[], None, &mut |key, value| {
             let (target, hint) = decode(key, value)?;
-            let tally = tallies.entry(target).or_default();
-            bytes += tally.add(hint.key().hash64(), hint.key.len(), hint.missed);
-            tally.keys.insert(hint.key().hash64(), Hlc::ZERO);
-            newest_stamp = newest_stamp.max(hint.stamp);
+            let index = targets.entry(target).or_default();
+            bytes += index.add(hint.key().hash64(), hint.key.len(), hint.missed);
+            index.keys.insert(hint.key().hash64(), Hlc::ZERO);
+            newest_sequence = newest_sequence.max(hint.sequence);
             Ok(Advance::Next)
         })?;
-        let (tallies, bytes) = (Mutex::new(tallies), AtomicU64::new(bytes));
-        let stamp = AtomicU64::new(newest_stamp.saturating_add(1));
-        Ok(HintTallies {
-            tallies,
+        let (targets, bytes) = (Mutex::new(targets), AtomicU64::new(bytes));
+        let sequence = AtomicU64::new(newest_sequence.saturating_add(1));
+        Ok(HintIndex {
+            targets,
             bytes,
-            stamp,
+            sequence,
             bytes_max: AtomicU64::new(bytes_max),
-            ..HintTallies::default()
+            ..HintIndex::default()
         })
     }
 
@@ -271,63 +272,64 @@ impl HintTallies {
     /// hint was added.
     pub(crate) fn stage(&self, batch: &mut Batch, target: u64, key: KeyRef<'_>, missed: Version) -> bool {
         let is_full = self.bytes.load(Ordering::Relaxed) >= self.bytes_max.load(Ordering::Relaxed);
-        let has_room = !self.closed.read().contains(&target) && (!is_full || self.has(target, key.hash64()));
-        if has_room {
-            batch.hint(target, key, missed.hlc, self.stamp.fetch_add(1, Ordering::Relaxed));
+        let is_accepted =
+            !self.closed.read().contains(&target) && (!is_full || self.has(target, key.hash64()));
+        if is_accepted {
+            batch.hint(target, key, missed.hlc, self.sequence.fetch_add(1, Ordering::Relaxed));
         } else {
             batch.drop_hint(key, missed);
         }
-        has_room
+        is_accepted
     }
 
     fn has(&self, target: u64, hash: u64) -> bool {
-        self.tallies.lock().get(&target).is_some_and(|tally| tally.keys.contains_key(&hash))
+        self.targets.lock().get(&target).is_some_and(|index| index.keys.contains_key(&hash))
     }
 
     /// The oldest timestamp that `target` missed for the key with `hash`; 0 if there is no hint or the
     /// timestamp is unknown.
     pub(crate) fn first_missed(&self, target: u64, hash: u64) -> Hlc {
-        let tallies = self.tallies.lock();
-        tallies.get(&target).and_then(|tally| tally.keys.get(&hash)).copied().unwrap_or_default()
+        let targets = self.targets.lock();
+        targets.get(&target).and_then(|index| index.keys.get(&hash)).copied().unwrap_or_default()
     }
 
     /// Whether any target has a hint for the key with `hash`.
     pub(crate) fn has_any(&self, hash: u64) -> bool {
-        self.tallies.lock().values().any(|tally| tally.keys.contains_key(&hash))
+        self.targets.lock().values().any(|index| index.keys.contains_key(&hash))
     }
 
     /// A commit that carries hints or repair marks must hold this guard from before its write until they are
     /// recorded here.
-    pub(crate) fn commit(&self) -> RwLockReadGuard<'_, ()> {
-        self.order.read()
+    pub(crate) fn commit_guard(&self) -> RwLockReadGuard<'_, ()> {
+        self.commit_lock.read()
     }
 
     /// Begins a removal. The caller may then read from disk without blocking commits.
     pub(crate) fn begin_removal(&self) -> Removal<'_> {
-        let turn = self.removing.lock();
-        *self.kept_since.lock() = Some(Kept::default());
-        Removal { book: self, _turn: turn }
+        let guard = self.removal_lock.lock();
+        *self.concurrent_commits.lock() = Some(ConcurrentCommits::default());
+        Removal { index: self, _guard: guard }
     }
 
     /// Records that `slots` are durably marked for repair.
     pub(crate) fn note_marked(&self, slots: &[Slot]) {
-        if let Some(kept) = self.kept_since.lock().as_mut() {
-            kept.marks.extend(slots);
+        if let Some(concurrent) = self.concurrent_commits.lock().as_mut() {
+            concurrent.marks.extend(slots);
         }
     }
 
     /// Records the hints of a committed batch.
-    pub(crate) fn note_kept(&self, hints: &[StagedHint]) {
-        if let Some(kept) = self.kept_since.lock().as_mut() {
-            kept.hints.extend(hints.iter().map(|hint| hint.hash));
+    pub(crate) fn note_stored(&self, hints: &[StagedHint]) {
+        if let Some(concurrent) = self.concurrent_commits.lock().as_mut() {
+            concurrent.hints.extend(hints.iter().map(|hint| hint.hash));
         }
-        let mut tallies = self.tallies.lock();
+        let mut targets = self.targets.lock();
         for hint in hints {
-            let tally = tallies.entry(hint.target).or_default();
-            let bytes = tally.add(hint.hash, hint.key_len, hint.missed);
+            let index = targets.entry(hint.target).or_default();
+            let bytes = index.add(hint.hash, hint.key_len, hint.missed);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
         }
-        self.kept.fetch_add(hints.len() as u64, Ordering::Relaxed);
+        self.stored.fetch_add(hints.len() as u64, Ordering::Relaxed);
     }
 
     /// Counts hints that were replaced by repair marks for lack of capacity.
@@ -337,10 +339,10 @@ impl HintTallies {
 
     /// Records the removal of replayed or expired hints.
     pub(crate) fn note_removed(&self, hints: &[(u64, Hint)], is_expiry: bool) {
-        let mut tallies = self.tallies.lock();
+        let mut targets = self.targets.lock();
         for (target, hint) in hints {
-            let Some(tally) = tallies.get_mut(target) else { continue };
-            let bytes = tally.remove(hint.key().hash64(), hint.key.len());
+            let Some(index) = targets.get_mut(target) else { continue };
+            let bytes = index.remove(hint.key().hash64(), hint.key.len());
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
         let counter = if is_expiry { &self.expired } else { &self.replayed };
@@ -348,41 +350,42 @@ impl HintTallies {
     }
 
     /// Counts a key whose fallback rows were deleted.
-    pub(crate) fn note_forgotten(&self) {
-        self.forgotten.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn note_handed_off(&self) {
+        self.handed_off.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the oldest timestamps found by a pass over all hints. Hints added during the pass are newer
     /// than the pass.
     pub(crate) fn note_oldest(&self, oldest: &BTreeMap<u64, Hlc>) {
-        for (target, tally) in self.tallies.lock().iter_mut() {
+        for (target, index) in self.targets.lock().iter_mut() {
             if let Some(&seen) = oldest.get(target) {
-                tally.oldest = seen;
+                index.oldest = seen;
             }
         }
     }
 
     /// Statistics for each target that has hints, ordered by node ID.
     pub(crate) fn stats(&self) -> Vec<HintStats> {
-        let next_stamp = self.stamp.load(Ordering::Relaxed);
-        let tallies = self.tallies.lock();
-        let some = tallies.iter().filter(|(_, tally)| !tally.keys.is_empty());
-        some.map(|(&target, tally)| {
-            let (keys, bytes) = (tally.keys.len() as u64, tally.bytes);
-            HintStats { target, keys, bytes, oldest: tally.oldest, next_stamp }
-        })
-        .collect()
+        let next_sequence = self.sequence.load(Ordering::Relaxed);
+        let targets = self.targets.lock();
+        let nonempty = targets.iter().filter(|(_, index)| !index.keys.is_empty());
+        nonempty
+            .map(|(&target, index)| {
+                let (keys, bytes) = (index.keys.len() as u64, index.bytes);
+                HintStats { target, keys, bytes, oldest: index.oldest, next_sequence }
+            })
+            .collect()
     }
 
     pub(crate) fn counts(&self) -> HintCounts {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         HintCounts {
             bytes: load(&self.bytes),
-            kept: load(&self.kept),
+            stored: load(&self.stored),
             replayed: load(&self.replayed),
             dropped: load(&self.dropped),
             expired: load(&self.expired),
-            forgotten: load(&self.forgotten),
+            handed_off: load(&self.handed_off),
         }
     }
 
@@ -402,13 +405,13 @@ impl HintTallies {
 
 /// The hints and repair marks that were committed while a removal was reading.
 #[derive(Debug, Default)]
-pub(crate) struct Kept {
+pub(crate) struct ConcurrentCommits {
     /// Hashes of the hinted keys; at most as many as the index holds.
     hints: HashSet<u64>,
     marks: BTreeSet<Slot>,
 }
 
-impl Kept {
+impl ConcurrentCommits {
     /// Whether the key with `hash` has a hint that the removal may not have seen.
     pub(crate) fn has_hint(&self, hash: u64) -> bool {
         self.hints.contains(&hash)
@@ -422,23 +425,23 @@ impl Kept {
 
 /// A removal in progress. Only one runs at a time: the next blocks until this one is dropped.
 pub(crate) struct Removal<'a> {
-    book: &'a HintTallies,
-    _turn: MutexGuard<'a, ()>,
+    index: &'a HintIndex,
+    _guard: MutexGuard<'a, ()>,
 }
 
 impl Removal<'_> {
     /// Calls `write` to remove the entries found, except those that were committed in the meantime. Commits
     /// that carry hints are blocked during the call, so `write` must not read from or wait for the disk.
-    pub(crate) fn finish<T>(self, write: impl FnOnce(&Kept) -> T) -> T {
-        let _alone = self.book.order.write();
-        let kept = mem::take(&mut *self.book.kept_since.lock()).unwrap_or_default();
-        write(&kept)
+    pub(crate) fn finish<T>(self, write: impl FnOnce(&ConcurrentCommits) -> T) -> T {
+        let _exclusive = self.index.commit_lock.write();
+        let concurrent = mem::take(&mut *self.index.concurrent_commits.lock()).unwrap_or_default();
+        write(&concurrent)
     }
 }
 
 impl Drop for Removal<'_> {
     fn drop(&mut self) {
-        *self.book.kept_since.lock() = None;
+        *self.index.concurrent_commits.lock() = None;
     }
 }
 
@@ -468,12 +471,12 @@ pub(crate) fn next_of_pass(
 impl ExpiryPass {
     /// A pass that also removes all hints for the `departed` nodes, which no longer own any slot.
     #[must_use]
-    pub fn without(gone: BTreeSet<u64>) -> ExpiryPass {
-        ExpiryPass { gone, ..ExpiryPass::default() }
+    pub fn with_departed(departed: BTreeSet<u64>) -> ExpiryPass {
+        ExpiryPass { departed, ..ExpiryPass::default() }
     }
 
-    pub(crate) fn is_gone(&self, target: u64) -> bool {
-        self.gone.contains(&target)
+    pub(crate) fn has_departed(&self, target: u64) -> bool {
+        self.departed.contains(&target)
     }
 
     /// Records a hint that has not expired.

@@ -12,7 +12,7 @@
 //! Each process records its additions in its own cell, which is an element. The key's value is the
 //! register-wise maximum of these cells and of the string that the key held before.
 
-use crate::elements::{Elements, Kind, Place};
+use crate::elements::{ElementId, ElementKind, Elements};
 
 /// Number of hash bits that select the register.
 pub const INDEX_BITS: u32 = 14;
@@ -23,9 +23,9 @@ const DENSE_BYTES: usize = HEADER.len() + REGISTERS * 6 / 8;
 
 /// The string is not a valid HyperLogLog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoHyperLogLog {
+pub enum HyperLogLogError {
     #[error("WRONGTYPE Key is not a valid HyperLogLog string value.")]
-    Other,
+    WrongType,
     /// The header is valid, but the body is not.
     #[error("INVALIDOBJ Corrupted HLL object detected")]
     Corrupt,
@@ -46,14 +46,14 @@ impl Default for HyperLogLog {
 
 impl HyperLogLog {
     /// Parses a string in either encoding.
-    pub fn read(string: &[u8]) -> Result<HyperLogLog, NoHyperLogLog> {
-        let (header, body) = string.split_first_chunk::<16>().ok_or(NoHyperLogLog::Other)?;
+    pub fn read(string: &[u8]) -> Result<HyperLogLog, HyperLogLogError> {
+        let (header, body) = string.split_first_chunk::<16>().ok_or(HyperLogLogError::WrongType)?;
         match header {
             [b'H', b'Y', b'L', b'L', 0, ..] if string.len() == DENSE_BYTES => {
                 Ok(HyperLogLog([HEADER, body].concat()))
             }
-            [b'H', b'Y', b'L', b'L', 1, ..] => read_sparse(body).ok_or(NoHyperLogLog::Corrupt),
-            _ => Err(NoHyperLogLog::Other),
+            [b'H', b'Y', b'L', b'L', 1, ..] => read_sparse(body).ok_or(HyperLogLogError::Corrupt),
+            _ => Err(HyperLogLogError::WrongType),
         }
     }
 
@@ -84,38 +84,38 @@ impl HyperLogLog {
 
     /// All registers, in index order.
     pub fn registers(&self) -> impl Iterator<Item = u8> {
-        let (threes, _) = self.0.get(HEADER.len()..).unwrap_or_default().as_chunks::<3>();
-        threes.iter().flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
+        let (triples, _) = self.0.get(HEADER.len()..).unwrap_or_default().as_chunks::<3>();
+        triples.iter().flat_map(|[a, b, c]| [a & 63, a >> 6 | b << 2 & 63, b >> 4 | c << 4 & 63, c >> 2])
     }
 
     /// The merge of the key's string `value` with the cells in `elements`; `None` if there is neither.
-    pub(crate) fn shown(value: Option<&[u8]>, elements: &Elements) -> Option<Vec<u8>> {
+    pub(crate) fn merged_string(value: Option<&[u8]>, elements: &Elements) -> Option<Vec<u8>> {
         let mut cells =
-            elements.iter(Kind::Sketch, 0).filter_map(|cell| HyperLogLog::read(cell.value()).ok());
+            elements.iter(ElementKind::Sketch, 0).filter_map(|cell| HyperLogLog::read(cell.value()).ok());
         let first = match value {
             Some(value) => HyperLogLog::read(value),
             None => Ok(cells.next()?),
         };
         // A string that is not a HyperLogLog takes precedence, as it does over counters.
-        let Ok(mut all) = first else { return value.map(<[u8]>::to_vec) };
+        let Ok(mut merged) = first else { return value.map(<[u8]>::to_vec) };
         for cell in cells {
-            all.merge(&cell);
+            merged.merge(&cell);
         }
-        Some(all.into_string())
+        Some(merged.into_string())
     }
 }
 
-impl Place {
+impl ElementId {
     /// The ID of the element that holds the HyperLogLog additions of `actor`.
-    pub fn sketch(actor: u64) -> Place {
-        Place { kind: Kind::Sketch, at: actor.into() }
+    pub fn sketch(actor: u64) -> ElementId {
+        ElementId { kind: ElementKind::Sketch, raw: actor.into() }
     }
 }
 
 /// Decodes the sparse encoding. `00nnnnnn` and `01nnnnnn nnnnnnnn`: n + 1 zeros. `1vvvvvnn`: n + 1 registers
 /// of value v + 1.
 fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
-    let (mut all, mut index, mut bytes) = (HyperLogLog::default(), 0, body.iter().copied());
+    let (mut decoded, mut index, mut bytes) = (HyperLogLog::default(), 0, body.iter().copied());
     while let Some(byte) = bytes.next() {
         let (rank, more) = match byte >> 6 {
             0 => (0, usize::from(byte)),
@@ -128,10 +128,10 @@ fn read_sparse(body: &[u8]) -> Option<HyperLogLog> {
         }
         if rank > 0 {
             for index in index..end {
-                all.raise(index, rank);
+                decoded.raise(index, rank);
             }
         }
         index = end;
     }
-    (index == REGISTERS).then_some(all)
+    (index == REGISTERS).then_some(decoded)
 }

@@ -25,21 +25,20 @@ const META_INCOMPLETE: &str = "storage.incomplete";
 
 /// The incomplete slots of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Incomplete {
+pub(crate) struct IncompleteSlots {
     /// Fast path: lets reads skip the set while it is empty.
-    is_any: AtomicBool,
+    is_nonempty: AtomicBool,
     slots: ArcSwap<SlotSet>,
 }
 
-impl Incomplete {
+impl IncompleteSlots {
     /// Loads the set from `engine`.
-    pub(crate) fn open(engine: &dyn Engine) -> Result<Incomplete, StorageError> {
-        let incomplete = Incomplete::default();
+    pub(crate) fn open(engine: &dyn Engine) -> Result<IncompleteSlots, StorageError> {
+        let incomplete = IncompleteSlots::default();
         if let Some(bytes) = engine.get(Family::Meta, META_INCOMPLETE.as_bytes())? {
             let slots = SlotSet::from_bytes(&bytes);
-            incomplete.store(
-                slots.ok_or_else(|| StorageError::damaged("malformed set of incomplete slots"))?,
-            );
+            incomplete
+                .store(slots.ok_or_else(|| StorageError::corrupt("malformed set of incomplete slots"))?);
         }
         Ok(incomplete)
     }
@@ -47,7 +46,7 @@ impl Incomplete {
     /// Fails if any of `slots` is incomplete. Call it after the read, because slots are declared incomplete
     /// before rows disappear.
     pub(crate) fn check(&self, mut slots: impl Iterator<Item = Slot>) -> Result<(), StorageError> {
-        if self.is_any.load(Ordering::Acquire) {
+        if self.is_nonempty.load(Ordering::Acquire) {
             let incomplete = self.slots.load();
             if slots.any(|slot| incomplete.contains(slot)) {
                 return Err(StorageError::Incomplete);
@@ -62,9 +61,9 @@ impl Incomplete {
 
     /// Installs `slots`, which must already be persisted.
     pub(crate) fn store(&self, slots: SlotSet) {
-        let is_any = !slots.is_empty();
+        let is_nonempty = !slots.is_empty();
         self.slots.store(Arc::new(slots));
-        self.is_any.store(is_any, Ordering::Release);
+        self.is_nonempty.store(is_nonempty, Ordering::Release);
     }
 }
 

@@ -23,20 +23,20 @@ pub type Slot = u16;
 
 /// A projection: the part of a key's record that a read needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Extent<'a> {
+pub enum Projection<'a> {
     /// The whole record, however long it takes to load a large collection.
     #[default]
     Whole,
     /// The whole record, if it is available without a slow load. Otherwise the read reports that, and the
     /// caller may request less.
-    Ready,
+    WholeIfReady,
     /// The elements with these [encoded IDs](crate::ElementId::put), and the kinds that have other elements.
-    Places(&'a [u8]),
+    Elements(&'a [u8]),
 }
 
-impl Extent<'_> {
+impl Projection<'_> {
     /// No elements: only the key's existence, type and expiry.
-    pub const HEAD: Extent<'static> = Extent::Places(&[]);
+    pub const NO_ELEMENTS: Projection<'static> = Projection::Elements(&[]);
 }
 
 /// A key with its database and its ring position, which is computed once when the key enters the node.
@@ -48,7 +48,7 @@ pub struct KeyRef<'a> {
     /// The top 64 bits of the key's position: 14 bits of slot, then 50 bits of murmur3.
     pub position: u64,
     /// The projection that a read of the key returns.
-    pub extent: Extent<'a>,
+    pub projection: Projection<'a>,
 }
 
 impl<'a> KeyRef<'a> {
@@ -59,13 +59,13 @@ impl<'a> KeyRef<'a> {
 
     /// Creates a key whose position is already known.
     pub const fn at(db: u8, key: &'a [u8], position: u64) -> KeyRef<'a> {
-        KeyRef { db, key, position, extent: Extent::Whole }
+        KeyRef { db, key, position, projection: Projection::Whole }
     }
 
     /// The same key with the projection `projection`.
     #[must_use]
-    pub fn to(self, extent: Extent<'a>) -> KeyRef<'a> {
-        KeyRef { extent, ..self }
+    pub fn with_projection(self, projection: Projection<'a>) -> KeyRef<'a> {
+        KeyRef { projection, ..self }
     }
 
     /// The slot of the key: `CRC16(hash tag or key) mod 16384`.
@@ -139,9 +139,9 @@ mod tests {
     #[test]
     fn position_carries_slot_in_its_top_bits() {
         for key in [&b"a"[..], b"foo", b"{tag}x", b"", &[0xff; 100]] {
-            let placed = KeyRef::new(3, key);
-            assert_eq!(placed.slot(), slot_of(key));
-            assert_eq!(u64::from(placed.prefix()), placed.position >> 32);
+            let key_ref = KeyRef::new(3, key);
+            assert_eq!(key_ref.slot(), slot_of(key));
+            assert_eq!(u64::from(key_ref.prefix()), key_ref.position >> 32);
         }
     }
 

@@ -1,27 +1,26 @@
 //! A replica's local storage: versioned rows, their ordering and merge rules, and the storage engines.
 
+mod access_stats;
 mod batch;
 mod cache;
-mod census;
 mod changes;
-mod counted;
+mod disk_space;
 mod elements;
 mod encode;
 mod engine;
 mod error;
 mod expiry;
 mod family;
+mod flush_version;
 mod hints;
-mod horizon;
 pub mod hyperloglog;
 mod incomplete;
 pub mod key;
-mod latest;
+mod key_counts;
 mod options;
 mod purge;
 mod read;
 pub mod record;
-mod room;
 pub mod row;
 mod scan;
 pub mod siblings;
@@ -29,37 +28,40 @@ mod slots;
 mod stats;
 mod store;
 mod superseded;
+mod timestamp_bounds;
 pub mod tree;
-mod usage;
 pub mod varint;
 pub mod version;
+mod visibility;
 
+pub use access_stats::{AccessReport, AccessStats};
 pub use batch::{Batch, SharedString};
-pub use census::KeyCount;
-pub use changes::{Change, Changes};
+pub use changes::{KeyChange, KeyChanges};
+pub use disk_space::DiskStats;
 pub use elements::{
-    CHUNK_BYTES, Clearing, Element, Elements, Kind, LIST_MIDDLE, NOBODY, OUTLINE_MAX, Observed, Outline,
-    Patch, PatchedElement, Place, RANK_SHIFT, Side, Text, Unlike, Writer, outer, score_key,
+    BucketDiff, BucketDigests, CHUNK_BYTES, ChunkedString, DIGEST_BUCKETS_MAX, Element, ElementId,
+    ElementKind, Elements, LIST_MIDDLE, ListSide, ObservedWrites, Patch, PatchedElement, RANK_SHIFT,
+    SHARED_RANK, StreamTrim, WriteOrigin, outer_position, score_key,
 };
 pub use encode::PART_BYTES;
 pub use engine::memory::MemoryDisk;
 pub use error::StorageError;
-pub use expiry::{Due, ExpiryCursor};
+pub use expiry::{DueEntry, ExpiryCursor};
 pub use hints::{ExpiryPass, Hint, HintCounts, HintStats};
-pub use key::{Extent, KeyRef, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};
+pub use key::{KeyRef, Projection, REPEATED_NAME_BYTES_MAX, SLOTS, Slot, repeated_name_bytes};
+pub use key_counts::KeyCount;
 pub use options::{FsyncPolicy, Memtable, StoreOptions};
-pub use purge::PurgeHorizon;
+pub use purge::GcWatermark;
 pub use record::{
-    CounterCell, LiveSibling, Record, RecordBuilder, Register, SiblingCell, SiblingState, View, parse_integer,
+    CounterCell, LiveSibling, Record, RecordBuilder, Register, SiblingCell, SiblingState, ValueView,
+    parse_integer,
 };
-pub use room::DiskStats;
-pub use row::{ACTOR_ROTATION, Body, Cell, FORMED_BYTES_MAX, Form, Row, is_same_process};
+pub use row::{ACTOR_ROTATION, Body, Cell, EMBSTR_BYTES_MAX, Row, StringEncoding, is_same_process};
 pub use scan::{KeysPage, LiveKey, PREFIX_END, ScanPage};
 pub use slots::{SlotRun, SlotSet};
-pub use stats::{DamageStats, EngineStats, StoreStats};
+pub use stats::{CorruptionStats, EngineStats, StoreStats};
 pub use store::{
-    Checkpoint, ElementsPage, FORMAT, PurgeStep, Sample, Store, SweepPass, SweepStep, TOUCHED_MAX, Weigh,
-    Weighed,
+    Checkpoint, ElementsPage, EvictionSample, FORMAT, MeasureRequest, MeasuredPage, PREFETCH_KEYS_MAX,
+    PurgeStep, Store, SweepPass, SweepStep,
 };
-pub use usage::{Usage, Use};
 pub use version::{Hlc, UnixMillis, Version};

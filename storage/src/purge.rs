@@ -2,8 +2,8 @@
 //!
 //! A tombstone must stay until every replica has it, or the deleted value can be resurrected. A slot's
 //! watermark is a timestamp up to which its replicas agree that all of them have every row
-//! ([`PurgeHorizon::hidden`]). A key that is *dead* at the watermark
-//! ([`Record::without_dead`](crate::Record::apply_gc_watermark)) is then treated as if it had never existed.
+//! ([`GcWatermark::hidden`]). A key that is *dead* at the watermark
+//! ([`Record::apply_gc_watermark`](crate::Record::apply_gc_watermark)) is then treated as if it had never existed.
 //! Replicas learn of the watermark at different times, so it advances in three phases. Each phase begins only
 //! after all replicas have completed the previous one:
 //!
@@ -35,7 +35,7 @@ const PURGE_PREFIX: &str = "storage.purge.";
 /// A slot's GC watermark for each phase; see the [module](self). No field exceeds the one before it, and none
 /// ever decreases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PurgeHorizon {
+pub struct GcWatermark {
     /// Keys that are dead at this timestamp are hidden from reads and omitted from Merkle trees.
     pub hidden: Hlc,
     /// Increments treat keys that are dead at this timestamp as new keys.
@@ -44,36 +44,36 @@ pub struct PurgeHorizon {
     pub purged: Hlc,
 }
 
-impl PurgeHorizon {
+impl GcWatermark {
     /// The maximum of both in each phase, capped by the preceding phase.
-    fn raised_to(self, other: PurgeHorizon) -> PurgeHorizon {
+    fn raised_to(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
         let counted = self.counted.max(other.counted).min(hidden);
-        PurgeHorizon { hidden, counted, purged: self.purged.max(other.purged).min(counted) }
+        GcWatermark { hidden, counted, purged: self.purged.max(other.purged).min(counted) }
     }
 
     fn encode(self) -> [u8; 24] {
         let mut out = [0; 24];
-        for (place, clock) in out.chunks_exact_mut(8).zip([self.hidden, self.counted, self.purged]) {
-            place.copy_from_slice(&clock.0.to_be_bytes());
+        for (field, clock) in out.chunks_exact_mut(8).zip([self.hidden, self.counted, self.purged]) {
+            field.copy_from_slice(&clock.0.to_be_bytes());
         }
         out
     }
 
-    fn decode(bytes: &[u8]) -> Option<PurgeHorizon> {
+    fn decode(bytes: &[u8]) -> Option<GcWatermark> {
         let ([hidden, counted, purged], []) = bytes.as_chunks::<8>() else { return None };
         let clock = |bytes: &[u8; 8]| Hlc(u64::from_be_bytes(*bytes));
-        Some(PurgeHorizon { hidden: clock(hidden), counted: clock(counted), purged: clock(purged) })
+        Some(GcWatermark { hidden: clock(hidden), counted: clock(counted), purged: clock(purged) })
     }
 }
 
 /// The GC watermark of every slot; empty while no slot has one.
 #[derive(Debug, Default)]
-pub(crate) struct PurgeHorizons(ArcSwap<Vec<PurgeHorizon>>);
+pub(crate) struct GcWatermarks(ArcSwap<Vec<GcWatermark>>);
 
-impl PurgeHorizons {
+impl GcWatermarks {
     /// Loads the watermarks from `engine`.
-    pub(crate) fn open(engine: &dyn Engine) -> Result<PurgeHorizons, StorageError> {
+    pub(crate) fn open(engine: &dyn Engine) -> Result<GcWatermarks, StorageError> {
         let end = name(SLOTS);
         let mut all = Vec::new();
         engine.walk_range(
@@ -84,27 +84,27 @@ impl PurgeHorizons {
                 let slot: Option<Slot> = name
                     .get(PURGE_PREFIX.len()..)
                     .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
-                let (Some(slot), Some(horizon)) = (slot, PurgeHorizon::decode(value)) else {
-                    return Err(StorageError::damaged("malformed GC watermark"));
+                let (Some(slot), Some(watermark)) = (slot, GcWatermark::decode(value)) else {
+                    return Err(StorageError::corrupt("malformed GC watermark"));
                 };
-                set(&mut all, slot, horizon);
+                set(&mut all, slot, watermark);
                 Ok(Advance::Next)
             },
         )?;
-        Ok(PurgeHorizons(ArcSwap::from_pointee(all)))
+        Ok(GcWatermarks(ArcSwap::from_pointee(all)))
     }
 
-    pub(crate) fn of(&self, slot: Slot) -> PurgeHorizon {
+    pub(crate) fn for_slot(&self, slot: Slot) -> GcWatermark {
         self.0.load().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
     /// All watermarks, by slot; empty if there is none.
-    pub(crate) fn all(&self) -> Arc<Vec<PurgeHorizon>> {
+    pub(crate) fn all(&self) -> Arc<Vec<GcWatermark>> {
         self.0.load_full()
     }
 
-    /// Installs `merged`, the result of [`PurgeHorizons::merged_with`].
-    pub(crate) fn store(&self, merged: Vec<PurgeHorizon>) {
+    /// Installs `merged`, the result of [`GcWatermarks::merged_with`].
+    pub(crate) fn store(&self, merged: Vec<GcWatermark>) {
         self.0.store(Arc::new(merged));
     }
 
@@ -112,32 +112,32 @@ impl PurgeHorizons {
     /// watermarks and the slots whose `hidden` phase advanced, or `None` if nothing advanced.
     pub(crate) fn merged_with(
         &self,
-        raised: &[(Slot, PurgeHorizon)],
+        raised: &[(Slot, GcWatermark)],
         batch: &mut Batch,
-    ) -> Option<(Vec<PurgeHorizon>, Vec<Slot>)> {
+    ) -> Option<(Vec<GcWatermark>, Vec<Slot>)> {
         let mut all = self.all().to_vec();
-        let mut hiding = Vec::new();
-        for (slot, horizon) in raised.iter().filter(|(slot, _)| *slot < SLOTS) {
-            let present = all.get(usize::from(*slot)).copied().unwrap_or_default();
-            let fresh = present.raised_to(*horizon);
-            if fresh != present {
-                set(&mut all, *slot, fresh);
-                batch.put_meta(&name(*slot), &fresh.encode());
+        let mut newly_hidden = Vec::new();
+        for (slot, watermark) in raised.iter().filter(|(slot, _)| *slot < SLOTS) {
+            let current = all.get(usize::from(*slot)).copied().unwrap_or_default();
+            let updated = current.raised_to(*watermark);
+            if updated != current {
+                set(&mut all, *slot, updated);
+                batch.put_meta(&name(*slot), &updated.encode());
             }
-            if fresh.hidden > present.hidden {
-                hiding.push(*slot);
+            if updated.hidden > current.hidden {
+                newly_hidden.push(*slot);
             }
         }
-        (!batch.is_empty()).then_some((all, hiding))
+        (!batch.is_empty()).then_some((all, newly_hidden))
     }
 }
 
-fn set(all: &mut Vec<PurgeHorizon>, slot: Slot, horizon: PurgeHorizon) {
+fn set(all: &mut Vec<GcWatermark>, slot: Slot, watermark: GcWatermark) {
     if all.is_empty() {
-        all.resize(usize::from(SLOTS), PurgeHorizon::default());
+        all.resize(usize::from(SLOTS), GcWatermark::default());
     }
-    if let Some(place) = all.get_mut(usize::from(slot)) {
-        *place = horizon;
+    if let Some(entry) = all.get_mut(usize::from(slot)) {
+        *entry = watermark;
     }
 }
 

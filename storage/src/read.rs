@@ -1,7 +1,7 @@
 //! Point reads: assembles a key's record from the newest row of each cell and the parts of a long string.
 
-pub(crate) mod futile;
 pub(crate) mod large;
+pub(crate) mod miss_backoff;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::encode::{RowKey, RowValue, decode_row_key, decode_row_value, put_key};
-use crate::engine::{Advance, Engine, Tier, Walk};
+use crate::engine::{Advance, Engine, Tier, WalkResult};
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::{Collection, CounterCell, Record, RecordBuilder, Register};
@@ -21,7 +21,7 @@ const STRING_BYTES_MAX: usize = u32::MAX as usize;
 /// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can only count that
 /// against its memory budget once the read has returned.
 const EXCLUSIVE_BYTES: usize = 16 << 20;
-const NOT_OF_ITS_CELL: &str = "a row's value does not match its cell type";
+const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 
 /// Which string values a read returns. The others are left empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,54 +44,55 @@ pub(crate) fn newest(
     strings: Strings,
     elements_max: usize,
     assembling: &Mutex<()>,
-) -> Result<Option<Found>, StorageError> {
-    if tier != Tier::Past && strings == Strings::All {
+) -> Result<Option<RecordAssembler>, StorageError> {
+    if tier != Tier::DiskUncached && strings == Strings::All {
         let short = newest(engine, key, tier, Strings::Short, elements_max, assembling)?;
         return match tier {
-            _ if !short.as_ref().is_some_and(Found::is_cut) => Ok(short),
+            _ if !short.as_ref().is_some_and(RecordAssembler::is_string_omitted) => Ok(short),
             Tier::Memory => Ok(None),
             _ => {
-                let _exclusive =
-                    short.filter(|short| short.cut_bytes >= EXCLUSIVE_BYTES).map(|_| assembling.lock());
-                newest(engine, key, Tier::Past, strings, elements_max, assembling)
+                let _exclusive = short
+                    .filter(|short| short.omitted_long_bytes >= EXCLUSIVE_BYTES)
+                    .map(|_| assembling.lock());
+                newest(engine, key, Tier::DiskUncached, strings, elements_max, assembling)
             }
         };
     }
-    let mut shared = Vec::with_capacity(key.key.len() + 10);
-    put_key(&mut shared, key);
-    let (mut found, mut is_slow) = (Found::default(), false);
-    found.cells.elements_mut().put_off_order();
-    let walk = engine.walk_key(&shared, tier, &mut |row_key, row_value| {
-        let step = found.take(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
-        is_slow = found.elements > elements_max;
-        Ok(if found.is_complete() || is_slow { Advance::Stop } else { step })
+    let mut key_prefix = Vec::with_capacity(key.key.len() + 10);
+    put_key(&mut key_prefix, key);
+    let (mut assembler, mut is_slow) = (RecordAssembler::default(), false);
+    assembler.cells.elements_mut().begin_bulk_load();
+    let walk = engine.walk_key(&key_prefix, tier, &mut |row_key, row_value| {
+        let step = assembler.add_row(&decode_row_key(row_key)?, &decode_row_value(row_value)?, strings)?;
+        is_slow = assembler.elements > elements_max;
+        Ok(if assembler.is_complete() || is_slow { Advance::Stop } else { step })
     })?;
-    if walk == Walk::Incomplete || is_slow {
+    if walk == WalkResult::Incomplete || is_slow {
         return Ok(None);
     }
-    found.check()?;
-    Ok(Some(found))
+    assembler.check()?;
+    Ok(Some(assembler))
 }
 
 /// The accumulated result of a walk over one key's rows. Per-actor cells come first. The register row follows
 /// and completes the record, unless its string is stored in the parts after it.
 #[derive(Default)]
-pub(crate) struct Found {
+pub(crate) struct RecordAssembler {
     cells: RecordBuilder<'static>,
     /// Number of sibling cells seen.
     sibling_cells: usize,
     /// Number of elements seen, including tombstones but not those that were [omitted](large::Choice).
     elements: usize,
-    long: Option<Long>,
+    partial: Option<PartialString>,
     complete: Option<Record>,
     /// The length of the long string that the record lacks, or 0.
-    cut_bytes: usize,
+    omitted_long_bytes: usize,
     /// The length of the string, if it was omitted because the caller did not request it.
-    pub(crate) bytes_left_out: usize,
+    pub(crate) omitted_bytes: usize,
 }
 
 /// A record whose string is being assembled from parts.
-struct Long {
+struct PartialString {
     version: Version,
     next_part: u32,
     /// The buffer, allocated at the record's final length. `filled` bytes of it are written.
@@ -100,16 +101,16 @@ struct Long {
     elements: Option<Arc<Collection>>,
 }
 
-impl Found {
+impl RecordAssembler {
     /// Consumes the newest row of a cell, or a part. Returns where the walk continues.
-    pub(crate) fn take(
+    pub(crate) fn add_row(
         &mut self,
         key: &RowKey<'_>,
         value: &RowValue<'_>,
         strings: Strings,
     ) -> Result<Advance, StorageError> {
         if key.part.is_some() {
-            return self.take_part(key, value);
+            return self.add_part(key, value);
         }
         match (key.cell, value.body) {
             _ if self.is_complete() => {}
@@ -120,48 +121,50 @@ impl Found {
                 self.sibling_cells += 1;
                 self.cells.add_siblings(actor, key.version, base, Cow::Owned(set.to_vec()));
             }
-            (Cell::Element { place }, body) => {
+            (Cell::Element { id }, body) => {
                 self.elements += 1;
-                self.cells.add_element(place, key.version, body.bytes());
+                self.cells.add_element(id, key.version, body.bytes());
             }
             (Cell::Register, body) => {
                 let register = Register::new(key.version, value.expiry, body);
-                let mut register = register.ok_or_else(|| StorageError::damaged(NOT_OF_ITS_CELL))?;
+                let mut register = register.ok_or_else(|| StorageError::corrupt(CELL_KIND_MISMATCH))?;
                 // A string that was copied into chunks is read from the chunks.
                 let is_in_chunks = self.cells.is_rewritten_since(key.version);
                 if is_in_chunks || strings == Strings::None && !self.cells.has_counters() {
-                    let bytes = register.value.map_or(0, <[u8]>::len) + value.in_parts;
-                    self.bytes_left_out = if is_in_chunks { 0 } else { bytes };
+                    let bytes = register.value.map_or(0, <[u8]>::len) + value.parts_bytes;
+                    self.omitted_bytes = if is_in_chunks { 0 } else { bytes };
                     register.value = register.value.map(|_| &[][..]);
                 }
                 let mut builder: RecordBuilder<'_> = std::mem::take(&mut self.cells);
                 builder.add_register(register);
                 let record = builder.build();
-                if is_in_chunks || value.in_parts == 0 {
+                if is_in_chunks || value.parts_bytes == 0 {
                     self.complete = Some(record);
                 } else if strings == Strings::All {
-                    self.long = Some(Long::begin(&record, key.version, value.in_parts)?);
+                    self.partial = Some(PartialString::begin(&record, key.version, value.parts_bytes)?);
                 } else {
-                    self.cut_bytes = value.in_parts;
+                    self.omitted_long_bytes = value.parts_bytes;
                     self.complete = Some(record);
                 }
             }
-            _ => return Err(StorageError::damaged(NOT_OF_ITS_CELL)),
+            _ => return Err(StorageError::corrupt(CELL_KIND_MISMATCH)),
         }
         Ok(Advance::NextCell)
     }
 
-    fn take_part(&mut self, key: &RowKey<'_>, value: &RowValue<'_>) -> Result<Advance, StorageError> {
-        let Some(long) = &mut self.long else { return Ok(Advance::NextKey) };
-        if key.version > long.version {
+    fn add_part(&mut self, key: &RowKey<'_>, value: &RowValue<'_>) -> Result<Advance, StorageError> {
+        let Some(partial) = &mut self.partial else { return Ok(Advance::NextKey) };
+        if key.version > partial.version {
             // This part belongs to a row that is not committed yet.
             return Ok(Advance::Next);
         }
-        if key.version == long.version && key.part == Some(long.next_part) {
-            long.fill(value.body)?;
-            if long.filled == long.record.len() {
-                self.complete =
-                    self.long.take().map(|long| Record::whole(long.record).with_collection(long.elements));
+        if key.version == partial.version && key.part == Some(partial.next_part) {
+            partial.fill(value.body)?;
+            if partial.filled == partial.record.len() {
+                self.complete = self
+                    .partial
+                    .take()
+                    .map(|partial| Record::from_bytes(partial.record).with_collection(partial.elements));
             }
         }
         Ok(Advance::NextCell)
@@ -173,8 +176,8 @@ impl Found {
     }
 
     /// Whether the record's long string was omitted.
-    pub(crate) fn is_cut(&self) -> bool {
-        self.cut_bytes > 0
+    pub(crate) fn is_string_omitted(&self) -> bool {
+        self.omitted_long_bytes > 0
     }
 
     /// Number of sibling cells seen. The record has fewer if some are superseded.
@@ -190,9 +193,13 @@ impl Found {
     /// Validates the result once the walk has passed the key.
     ///
     /// # Errors
-    /// [`StorageError::Damaged`] if a part was missing.
+    /// [`StorageError::Corrupt`] if a part was missing.
     pub(crate) fn check(&self) -> Result<(), StorageError> {
-        if self.long.is_some() { Err(StorageError::damaged("a part of a long string is missing")) } else { Ok(()) }
+        if self.partial.is_some() {
+            Err(StorageError::corrupt("a part of a long string is missing"))
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn into_record(self) -> Record {
@@ -200,31 +207,33 @@ impl Found {
     }
 }
 
-impl Long {
+impl PartialString {
     /// Begins assembling `record`, whose encoding still lacks the final string of `length` bytes.
-    fn begin(record: &Record, version: Version, length: usize) -> Result<Long, StorageError> {
+    fn begin(record: &Record, version: Version, length: usize) -> Result<PartialString, StorageError> {
         let head = record.head();
         if length > STRING_BYTES_MAX {
-            return Err(StorageError::damaged("a stored string exceeds the maximum length"));
+            return Err(StorageError::corrupt("a stored string exceeds the maximum length"));
         }
-        let mut long = Long {
+        let mut partial = PartialString {
             version,
             next_part: 0,
             record: std::iter::repeat_n(0, head.len() + length).collect(),
             filled: 0,
             elements: record.collection().cloned(),
         };
-        long.append(head);
-        Ok(long)
+        partial.append(head);
+        Ok(partial)
     }
 
     fn fill(&mut self, part: Body<'_>) -> Result<(), StorageError> {
-        let Body::Value(bytes) = part else { return Err(StorageError::damaged("a part of a long string has the wrong value type")) };
+        let Body::Value(bytes) = part else {
+            return Err(StorageError::corrupt("a part of a long string has the wrong value type"));
+        };
         self.next_part += 1;
         if self.append(bytes) {
             Ok(())
         } else {
-            Err(StorageError::damaged("the parts of a long string exceed its recorded length"))
+            Err(StorageError::corrupt("the parts of a long string exceed its recorded length"))
         }
     }
 
@@ -232,8 +241,8 @@ impl Long {
     fn append(&mut self, bytes: &[u8]) -> bool {
         let end = self.filled + bytes.len();
         // The buffer is not shared yet.
-        let room = Arc::get_mut(&mut self.record).and_then(|record| record.get_mut(self.filled..end));
+        let target = Arc::get_mut(&mut self.record).and_then(|record| record.get_mut(self.filled..end));
         self.filled = end;
-        room.map(|room| room.copy_from_slice(bytes)).is_some()
+        target.map(|target| target.copy_from_slice(bytes)).is_some()
     }
 }

@@ -18,26 +18,26 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::elements::{Elements, Place};
-use crate::key::Extent;
-use crate::row::{Body, Cell, Form, Row};
+use crate::elements::{ElementId, Elements};
+use crate::key::Projection;
+use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::version::{Hlc, UnixMillis, Version};
 
 mod builder;
+mod effective_expiry;
 mod elements;
-mod horizon;
-mod life;
 mod rows;
 mod siblings;
 #[cfg(test)]
 mod tests;
 mod view;
+mod visibility;
 
 pub use builder::RecordBuilder;
+pub(crate) use effective_expiry::EffectiveExpiry;
 use elements::{decode_elements, encode_elements};
-pub(crate) use life::Life;
 pub use siblings::{LiveSibling, SiblingCell, SiblingState};
-pub use view::{View, parse_integer};
+pub use view::{ValueView, parse_integer};
 
 const REGISTER: u8 = 1;
 const TOMBSTONE: u8 = 2;
@@ -45,8 +45,8 @@ const EXPIRY: u8 = 4;
 const SIBLINGS: u8 = 8;
 /// Never combined with other flags: marks the encoding of a record with elements.
 const ELEMENTS: u8 = 64;
-const FORM_SHIFT: u32 = 4;
-const HEAD_BYTES: usize = 3;
+const ENCODING_SHIFT: u32 = 4;
+const HEADER_BYTES: usize = 3;
 const COUNTER_BYTES: usize = 48;
 
 /// The newest row of every cell of one key. Cheap to clone; immutable.
@@ -82,7 +82,7 @@ impl From<Elements> for Collection {
 
 impl Collection {
     /// Mutable access to the elements. Invalidates the cached encodings.
-    pub(crate) fn change(&mut self) -> &mut Elements {
+    pub(crate) fn elements_mut(&mut self) -> &mut Elements {
         (self.encoded, self.string) = (OnceLock::new(), OnceLock::new());
         &mut self.elements
     }
@@ -124,7 +124,7 @@ pub struct Register<'a> {
     /// The value, or `None` for a tombstone.
     pub value: Option<&'a [u8]>,
     /// The string's encoding, if it cannot be inferred from the bytes.
-    pub form: Option<Form>,
+    pub encoding: Option<StringEncoding>,
 }
 
 impl<'a> Register<'a> {
@@ -135,13 +135,13 @@ impl<'a> Register<'a> {
 
     /// A register with `body`; `None` if `body` is not valid for a register.
     pub(crate) fn new(version: Version, expiry: Option<UnixMillis>, body: Body<'a>) -> Option<Register<'a>> {
-        let (value, form) = match body {
+        let (value, encoding) = match body {
             Body::Value(bytes) => (Some(bytes), None),
-            Body::Formed(form, bytes) => (Some(bytes), Some(form)),
+            Body::ValueWithEncoding(encoding, bytes) => (Some(bytes), Some(encoding)),
             Body::Tombstone => (None, None),
             Body::Counter { .. } | Body::Siblings { .. } => return None,
         };
-        Some(Register { version, expiry, value, form })
+        Some(Register { version, expiry, value, encoding })
     }
 
     /// Whether the row has expired at `now`, or was swept because it had expired by the sweeping node's
@@ -160,7 +160,7 @@ impl<'a> Register<'a> {
     /// Preferring the value to its swept tombstone is deliberate. Readers see no difference, because the
     /// value has expired. But if a wrong clock caused the row to be swept too early, any repair restores the
     /// value.
-    pub(crate) fn yields_to(&self, other: &Register<'_>) -> bool {
+    pub(crate) fn is_superseded_by(&self, other: &Register<'_>) -> bool {
         self.version < other.version
             || self.version == other.version && self.is_swept() && other.value.is_some()
     }
@@ -188,13 +188,13 @@ impl Record {
     pub const ABSENT: Record = Record { head: None, elements: None };
 
     /// A record of one register row and no counters.
-    pub fn of_register(version: Version, expiry: Option<UnixMillis>, value: Option<&[u8]>) -> Record {
-        let register = Some(Register { version, expiry, value, form: None });
+    pub fn from_register(version: Version, expiry: Option<UnixMillis>, value: Option<&[u8]>) -> Record {
+        let register = Some(Register { version, expiry, value, encoding: None });
         RecordBuilder { register, ..RecordBuilder::default() }.build()
     }
 
     /// A record that consists of `row` alone.
-    pub fn of_row(row: &Row<'_>) -> Record {
+    pub fn from_row(row: &Row<'_>) -> Record {
         let mut builder = RecordBuilder::default();
         builder.add(row);
         builder.build()
@@ -235,18 +235,18 @@ impl Record {
     pub fn elements_since(self, since: Hlc) -> Record {
         let Some(elements) = self.elements() else { return self };
         let mut wanted = Elements::default();
-        for (place, version, content) in elements.rows().filter(|(_, version, _)| version.hlc >= since) {
-            wanted.put(place, version, content);
+        for (id, version, content) in elements.rows().filter(|(_, version, _)| version.hlc >= since) {
+            wanted.put(id, version, content);
         }
         self.with_elements(wanted)
     }
 
     /// Applies the projection `projection`.
     #[must_use]
-    pub(crate) fn excerpt(self, extent: Extent<'_>) -> Record {
-        match (extent, self.elements()) {
-            (Extent::Places(places), Some(elements)) => {
-                let elements = elements.excerpt(Place::all_of(places));
+    pub(crate) fn project(self, projection: Projection<'_>) -> Record {
+        match (projection, self.elements()) {
+            (Projection::Elements(ids), Some(elements)) => {
+                let elements = elements.projection(ElementId::decode_all(ids));
                 self.with_elements(elements)
             }
             _ => self,
@@ -274,14 +274,14 @@ impl Record {
     }
 
     /// Wraps a record that this crate encoded into `bytes` from `start` on; absent if that range is empty.
-    pub(crate) fn shared(bytes: &Arc<[u8]>, start: usize) -> Record {
+    pub(crate) fn from_shared(bytes: &Arc<[u8]>, start: usize) -> Record {
         if start >= bytes.len() {
             return Record::ABSENT;
         }
         Record { head: Some(Shared { bytes: Arc::clone(bytes), start }), elements: None }
     }
 
-    pub(crate) fn whole(bytes: Arc<[u8]>) -> Record {
+    pub(crate) fn from_bytes(bytes: Arc<[u8]>) -> Record {
         Record { head: Some(Shared { bytes, start: 0 }), elements: None }
     }
 
@@ -294,9 +294,9 @@ impl Record {
         if flags == ELEMENTS {
             return decode_elements(bytes).ok_or(MalformedRecord);
         }
-        let form = Form::of_code(flags >> FORM_SHIFT).ok_or(MalformedRecord)?;
+        let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).ok_or(MalformedRecord)?;
         let legal = flags & REGISTER != 0 || flags & (TOMBSTONE | EXPIRY) == 0;
-        let record = Record::whole(Arc::from(bytes));
+        let record = Record::from_bytes(Arc::from(bytes));
         if flags & SIBLINGS != 0 {
             record.check_siblings()?;
         }
@@ -304,7 +304,7 @@ impl Record {
         let has_value = flags & (REGISTER | TOMBSTONE) == REGISTER;
         let actors_ascend = record.counters().is_sorted_by(|a, b| a.actor < b.actor);
         let fits = bytes.len() == value_at || (has_value && bytes.len() > value_at);
-        if !legal || !fits || !actors_ascend || form.is_some() && !has_value {
+        if !legal || !fits || !actors_ascend || encoding.is_some() && !has_value {
             return Err(MalformedRecord);
         }
         Ok(record)
@@ -317,12 +317,12 @@ impl Record {
         if flags & REGISTER == 0 {
             return None;
         }
-        let version = version_at(bytes, HEAD_BYTES)?;
+        let version = version_at(bytes, HEADER_BYTES)?;
         let expiry =
-            if flags & EXPIRY != 0 { Some(UnixMillis(u64_at(bytes, HEAD_BYTES + 16)?)) } else { None };
+            if flags & EXPIRY != 0 { Some(UnixMillis(u64_at(bytes, HEADER_BYTES + 16)?)) } else { None };
         let value = if flags & TOMBSTONE != 0 { None } else { bytes.get(self.value_at()?..) };
-        let form = Form::of_code(flags >> FORM_SHIFT).flatten();
-        Some(Register { version, expiry, value, form })
+        let encoding = StringEncoding::from_code(flags >> ENCODING_SHIFT).flatten();
+        Some(Register { version, expiry, value, encoding })
     }
 
     /// The version of the newest register row, or [`Version::ZERO`] if there is none. New counter rows use it
@@ -334,7 +334,7 @@ impl Record {
     /// All counter cells, by ascending actor, including those whose base is superseded.
     pub fn counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
         let bytes = self.head();
-        let start = HEAD_BYTES + self.register_bytes();
+        let start = HEADER_BYTES + self.register_bytes();
         let count = usize::from(self.counter_count());
         bytes.get(start..).unwrap_or_default().chunks_exact(COUNTER_BYTES).take(count).filter_map(|cell| {
             Some(CounterCell {
@@ -393,12 +393,12 @@ impl Record {
     /// An expired value and its swept tombstone, which has the same version and expiry, have the same digest.
     /// Counter cells that the register has superseded do not affect the digest, and do not make the key
     /// present.
-    pub fn state_digest(&self, horizon: Version) -> Option<u64> {
-        let record = self.under_horizon(horizon);
+    pub fn state_digest(&self, flush_version: Version) -> Option<u64> {
+        let record = self.apply_flush_version(flush_version);
         let base = record.base();
         let has_elements = record.elements().is_some();
         let has_cells = record.counters().any(|cell| cell.base >= base) || record.has_siblings();
-        if base <= horizon && !has_cells && !has_elements {
+        if base <= flush_version && !has_cells && !has_elements {
             return None;
         }
         let expiry = record.register().and_then(|register| register.expiry);
@@ -416,7 +416,7 @@ impl Record {
         }
         if self.is_plain() && other.is_plain() {
             return match (self.register(), other.register()) {
-                (own, Some(theirs)) if own.is_none_or(|own| own.yields_to(&theirs)) => other.clone(),
+                (own, Some(theirs)) if own.is_none_or(|own| own.is_superseded_by(&theirs)) => other.clone(),
                 _ => self.clone(),
             };
         }
@@ -429,7 +429,7 @@ impl Record {
     pub fn add(&mut self, row: &Row<'_>) {
         let base = self.base();
         if let (Cell::Patch | Cell::Element { .. }, Some(collection)) = (row.cell, &mut self.elements) {
-            let elements = Arc::make_mut(collection).change();
+            let elements = Arc::make_mut(collection).elements_mut();
             elements.raise_base(base);
             return elements.put_row(row);
         }
@@ -457,7 +457,7 @@ impl Record {
 
     /// The offset of the sibling cells, if there are any.
     fn siblings_at(&self) -> usize {
-        HEAD_BYTES + self.register_bytes() + usize::from(self.counter_count()) * COUNTER_BYTES
+        HEADER_BYTES + self.register_bytes() + usize::from(self.counter_count()) * COUNTER_BYTES
     }
 }
 

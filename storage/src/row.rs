@@ -1,6 +1,6 @@
 //! Rows: the immutable, versioned unit that replicas store and exchange.
 
-use crate::elements::{Patch, PatchedElement, Place};
+use crate::elements::{ElementId, Patch, PatchedElement};
 use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
@@ -29,35 +29,35 @@ pub enum Cell {
         actor: u64,
     },
     /// An element of a collection.
-    Element { place: Place },
+    Element { id: ElementId },
     /// An element patch: several elements updated atomically, as they are sent between nodes. A store keeps
     /// each element in its own cell.
     Patch,
 }
 
-/// Redis always uses the `raw` encoding for longer strings, so they have no [`Form`].
-pub const FORMED_BYTES_MAX: usize = 44;
+/// Redis always uses the `raw` encoding for longer strings, so they have no [`StringEncoding`].
+pub const EMBSTR_BYTES_MAX: usize = 44;
 
 /// The encoding that Redis would use for a string, where it cannot be inferred from the bytes. Only
 /// `OBJECT ENCODING` uses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Form {
+pub enum StringEncoding {
     /// Text, even if it is an integer: the result of a floating-point increment.
     Text = 1,
     /// `raw` even though it is short, because it was modified in place.
     Raw = 2,
 }
 
-impl Form {
+impl StringEncoding {
     /// The two-bit code of `encoding` in rows, records and messages; 0 for none.
-    pub fn code(form: Option<Form>) -> u8 {
-        form.map_or(0, |form| form as u8)
+    pub fn code(encoding: Option<StringEncoding>) -> u8 {
+        encoding.map_or(0, |encoding| encoding as u8)
     }
 
     /// Decodes a string encoding: `Some(None)` for code 0, and `None` for an invalid code.
-    pub fn of_code(code: u8) -> Option<Option<Form>> {
-        [None, Some(Form::Text), Some(Form::Raw)].get(usize::from(code)).copied()
+    pub fn from_code(code: u8) -> Option<Option<StringEncoding>> {
+        [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)].get(usize::from(code)).copied()
     }
 }
 
@@ -69,8 +69,8 @@ pub enum Body<'a> {
     /// A string value in a [`Cell::Register`], the content of a [`Cell::Element`], or an encoded
     /// [`Cell::Patch`].
     Value(&'a [u8]),
-    /// A short string value with an explicit [`Form`]. Only in a [`Cell::Register`].
-    Formed(Form, &'a [u8]),
+    /// A short string value with an explicit [`StringEncoding`]. Only in a [`Cell::Register`].
+    ValueWithEncoding(StringEncoding, &'a [u8]),
     /// The sum of the actor's increments to the register row of version `base` ([`Version::ZERO`] if there
     /// was none). Only in a [`Cell::Counter`].
     Counter {
@@ -94,13 +94,13 @@ pub enum Body<'a> {
 impl<'a> Body<'a> {
     /// The bytes of a value; `None` for a tombstone.
     pub fn bytes(self) -> Option<&'a [u8]> {
-        if let Body::Value(bytes) | Body::Formed(_, bytes) = self { Some(bytes) } else { None }
+        if let Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) = self { Some(bytes) } else { None }
     }
 
     /// A string body. `encoding` is kept only if the string is short.
-    pub fn string(bytes: &'a [u8], form: Option<Form>) -> Body<'a> {
-        match form {
-            Some(form) if bytes.len() <= FORMED_BYTES_MAX => Body::Formed(form, bytes),
+    pub fn string(bytes: &'a [u8], encoding: Option<StringEncoding>) -> Body<'a> {
+        match encoding {
+            Some(encoding) if bytes.len() <= EMBSTR_BYTES_MAX => Body::ValueWithEncoding(encoding, bytes),
             _ => Body::Value(bytes),
         }
     }
@@ -124,8 +124,8 @@ impl<'a> Row<'a> {
     pub fn patched_rows(self) -> impl ExactSizeIterator<Item = Row<'a>> {
         let patch = self.body.bytes().filter(|_| self.cell == Cell::Patch);
         let elements = patch.and_then(|patch| Patch::read(patch, self.version)).unwrap_or_default();
-        elements.into_iter().map(move |PatchedElement { place, version, content }| {
-            let (cell, body) = (Cell::Element { place }, content.map_or(Body::Tombstone, Body::Value));
+        elements.into_iter().map(move |PatchedElement { id, version, content }| {
+            let (cell, body) = (Cell::Element { id }, content.map_or(Body::Tombstone, Body::Value));
             Row { cell, version, body, ..self }
         })
     }
@@ -144,10 +144,10 @@ impl<'a> Row<'a> {
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {
         match self.body {
             // This row holds a collection's expiry.
-            Body::Value(at) if self.cell == Cell::Element { place: Place::DEADLINE } => {
+            Body::Value(at) if self.cell == Cell::Element { id: ElementId::EXPIRY } => {
                 at.try_into().ok().map(|at| UnixMillis(u64::from_be_bytes(at)))
             }
-            Body::Value(_) | Body::Formed(..) => self.expiry,
+            Body::Value(_) | Body::ValueWithEncoding(..) => self.expiry,
             Body::Siblings { set, .. } => SiblingSet::decode(set).ok()?.due_at(),
             Body::Tombstone | Body::Counter { .. } => None,
         }
@@ -155,12 +155,12 @@ impl<'a> Row<'a> {
 
     /// Size of the row's value, plus an allowance for the header of its record.
     pub(crate) fn bytes(&self) -> usize {
-        const RECORD_HEAD_BYTES: usize = 27;
-        RECORD_HEAD_BYTES
+        const RECORD_HEADER_BYTES: usize = 27;
+        RECORD_HEADER_BYTES
             + match self.body {
-                Body::Value(bytes) | Body::Formed(_, bytes) | Body::Siblings { set: bytes, .. } => {
-                    bytes.len()
-                }
+                Body::Value(bytes)
+                | Body::ValueWithEncoding(_, bytes)
+                | Body::Siblings { set: bytes, .. } => bytes.len(),
                 Body::Tombstone | Body::Counter { .. } => 0,
             }
     }

@@ -1,18 +1,18 @@
 //! Range scans over the keys of the ring.
 
-use crate::counted::Counted;
-use crate::elements::Kind;
+use crate::elements::ElementKind;
 use crate::encode::{RowKey, decode_row_key, decode_row_value};
 use crate::engine::{Advance, Engine};
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::horizon::Horizons;
-use crate::key::{Extent, KeyRef, Slot};
-use crate::read::large::Large;
-use crate::read::{Found, Strings};
+use crate::flush_version::FlushVersions;
+use crate::key::{KeyRef, Projection, Slot};
+use crate::read::large::LargeKeyReader;
+use crate::read::{RecordAssembler, Strings};
 use crate::record::Record;
 use crate::row::Cell;
 use crate::version::{Hlc, UnixMillis, Version};
+use crate::visibility::Visibility;
 
 /// One past the last position prefix.
 pub const PREFIX_END: u64 = 1 << 32;
@@ -33,7 +33,7 @@ pub struct LiveKey {
     pub digest: u64,
     pub expiry: Option<UnixMillis>,
     /// The collection type; `None` for a string.
-    pub kind: Option<Kind>,
+    pub kind: Option<ElementKind>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,12 +52,12 @@ pub(crate) struct Limits {
     /// Maximum total size of the live keys.
     pub(crate) bytes: usize,
     /// Maximum number of keys scanned, live or not.
-    pub(crate) passed: usize,
+    pub(crate) scanned: usize,
 }
 
 /// The range to scan.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Range<'a> {
+pub(crate) struct ScanSpec<'a> {
     /// Only this database; all if `None`.
     pub(crate) db: Option<u8>,
     /// First position prefix.
@@ -76,12 +76,12 @@ pub(crate) enum Detail<'a> {
     /// The record without its string.
     Versions,
     /// The digest and the effective expiry.
-    Digest(&'a Counted),
+    Digest(&'a Visibility),
     /// The effective expiry, and one element tombstone at or below this timestamp, if there is any. Ignores
     /// flush versions.
-    Tombstone(&'a Counted, Hlc),
+    Tombstone(&'a Visibility, Hlc),
     /// The effective expiry. The read time is also independent of the number of elements.
-    Life(&'a Counted),
+    Expiry(&'a Visibility),
 }
 
 impl Detail<'_> {
@@ -89,21 +89,21 @@ impl Detail<'_> {
     fn elements_max(self) -> usize {
         match self {
             Detail::Values | Detail::Versions => usize::MAX,
-            Detail::Digest(counted) | Detail::Tombstone(counted, _) | Detail::Life(counted) => {
-                counted.large_elements
+            Detail::Digest(visibility) | Detail::Tombstone(visibility, _) | Detail::Expiry(visibility) => {
+                visibility.large_elements
             }
         }
     }
 
-    fn read_large(self, engine: &dyn Engine, key: KeyRef<'_>) -> Result<Found, StorageError> {
-        let open = |horizon| Large::open(engine, key, horizon);
+    fn read_large(self, engine: &dyn Engine, key: KeyRef<'_>) -> Result<RecordAssembler, StorageError> {
+        let open = |flush_version| LargeKeyReader::open(engine, key, flush_version);
         match self {
             Detail::Values | Detail::Versions => unreachable!("these detail levels have no element limit"),
-            Detail::Digest(counted) => open(counted.horizon(key.db))?.summary(|_, _| false),
+            Detail::Digest(visibility) => open(visibility.flush_version(key.db))?.summary(|_, _| false),
             Detail::Tombstone(_, until) => {
                 open(Version::ZERO)?.summary(|version, content| content.is_none() && version.hlc <= until)
             }
-            Detail::Life(counted) => open(counted.horizon(key.db))?.excerpt(&[]),
+            Detail::Expiry(visibility) => open(visibility.flush_version(key.db))?.projection(&[]),
         }
     }
 }
@@ -112,23 +112,23 @@ impl Detail<'_> {
 /// ones) or `bytes_max` bytes were scanned. Always makes progress.
 pub(crate) fn page(
     engine: &dyn Engine,
-    horizons: &Horizons,
-    range: Range<'_>,
+    flush_versions: &FlushVersions,
+    range: ScanSpec<'_>,
     keys_max: usize,
     bytes_max: usize,
 ) -> Result<ScanPage, StorageError> {
     let mut page = ScanPage::default();
     let mut bytes = 0;
-    page.next = each_key(engine, range, &|_, _| true, &mut |seen| {
-        if let Some((db, key, record)) = seen.found {
-            let record = record.under_horizon(horizons.of(db));
+    page.next = each_key(engine, range, &|_, _| true, &mut |key_info| {
+        if let Some((db, key, record)) = key_info.entry {
+            let record = record.apply_flush_version(flush_versions.for_db(db));
             bytes += key.len() + record.bytes();
             // Skip a key that the flush version removes entirely: it equals an absent key.
-            if record != Record::ABSENT.under_horizon(horizons.of(db)) {
+            if record != Record::ABSENT.apply_flush_version(flush_versions.for_db(db)) {
                 page.entries.push((db, key.to_vec(), record));
             }
         }
-        seen.keys < keys_max && bytes < bytes_max
+        key_info.keys < keys_max && bytes < bytes_max
     })?;
     Ok(page)
 }
@@ -137,44 +137,45 @@ pub(crate) fn page(
 /// Returns the remaining limits.
 pub(crate) fn live_keys(
     engine: &dyn Engine,
-    counted: &Counted,
-    range: Range<'_>,
+    visibility: &Visibility,
+    range: ScanSpec<'_>,
     limits: Limits,
     now: UnixMillis,
     page: &mut KeysPage,
 ) -> Result<Limits, StorageError> {
-    let (mut passed, mut bytes) = (0, 0);
-    page.next = each_key(engine, range, &|_, _| true, &mut |seen| {
-        passed = seen.keys;
-        if let Some((db, name, record)) = seen.found {
-            let (record, horizon) = (counted.alive(seen.slot, record), counted.horizon(db));
-            let life = record.life(horizon);
-            if life.is_left_at(now) {
+    let (mut scanned, mut bytes) = (0, 0);
+    page.next = each_key(engine, range, &|_, _| true, &mut |key_info| {
+        scanned = key_info.keys;
+        if let Some((db, name, record)) = key_info.entry {
+            let (record, flush_version) =
+                (visibility.apply_gc_watermark(key_info.slot, record), visibility.flush_version(db));
+            let effective_expiry = record.effective_expiry(flush_version);
+            if effective_expiry.is_live_at(now) {
                 bytes += name.len() + size_of::<LiveKey>();
-                let record = record.under_horizon(horizon).excerpt(Extent::HEAD);
+                let record = record.apply_flush_version(flush_version).project(Projection::NO_ELEMENTS);
                 let (name, digest) = (name.to_vec(), record.digest());
-                let expiry = life.end().map(UnixMillis);
+                let expiry = effective_expiry.expires_at().map(UnixMillis);
                 page.keys.push(LiveKey { name, digest, expiry, kind: record.kind(now) });
             }
         }
-        page.keys.len() < limits.keys && bytes < limits.bytes && passed < limits.passed
+        page.keys.len() < limits.keys && bytes < limits.bytes && scanned < limits.scanned
     })?;
-    let (bytes, passed) = (limits.bytes.saturating_sub(bytes), limits.passed.saturating_sub(passed));
-    Ok(Limits { bytes, passed, ..limits })
+    let (bytes, scanned) = (limits.bytes.saturating_sub(bytes), limits.scanned.saturating_sub(scanned));
+    Ok(Limits { bytes, scanned, ..limits })
 }
 
 /// A key visited by [`each_key`]. Carries a record only if the key was wanted.
-pub(crate) struct Seen<'a> {
+pub(crate) struct ScannedKey<'a> {
     pub(crate) slot: Slot,
     /// Database, key and record. The key is not hashed, because scans and counts visit many keys and need no
     /// hash.
-    pub(crate) found: Option<(u8, &'a [u8], Record)>,
+    pub(crate) entry: Option<(u8, &'a [u8], Record)>,
     /// Number of the key's sibling cells, including those that its record drops.
     pub(crate) sibling_cells: usize,
     /// Number of the key's elements, including those that its record drops.
     pub(crate) elements: usize,
     /// Length of the string that was omitted from the record.
-    pub(crate) bytes_left_out: usize,
+    pub(crate) omitted_bytes: usize,
     /// Whether the key is a large collection, so that its record has only the requested [`Detail`].
     pub(crate) is_large: bool,
     /// Number of keys scanned so far, wanted or not.
@@ -185,9 +186,9 @@ pub(crate) struct Seen<'a> {
 /// end of the current prefix and returns the next prefix.
 pub(crate) fn each_key(
     engine: &dyn Engine,
-    range: Range<'_>,
+    range: ScanSpec<'_>,
     wanted: &dyn Fn(u8, &[u8]) -> bool,
-    visit: &mut dyn FnMut(Seen<'_>) -> bool,
+    visit: &mut dyn FnMut(ScannedKey<'_>) -> bool,
 ) -> Result<Option<u64>, StorageError> {
     let end = range.end.min(PREFIX_END);
     let Ok(from) = u32::try_from(range.from) else { return Ok(None) };
@@ -195,7 +196,7 @@ pub(crate) fn each_key(
         return Ok(None);
     }
     let end_key = u32::try_from(end).ok().map(u32::to_be_bytes);
-    let mut walker = Walker { range, wanted, visit, current: None, keys: 0, enough: false, next: None };
+    let mut walker = Walker { range, wanted, visit, current: None, keys: 0, should_stop: false, next: None };
     let mut start = Some(from.to_be_bytes().to_vec());
     while let Some(from) = start {
         let end = end_key.as_ref().map(|end| &end[..]);
@@ -207,43 +208,43 @@ pub(crate) fn each_key(
 }
 
 struct Walker<'a> {
-    range: Range<'a>,
+    range: ScanSpec<'a>,
     wanted: &'a dyn Fn(u8, &[u8]) -> bool,
-    visit: &'a mut dyn FnMut(Seen<'_>) -> bool,
-    current: Option<Current>,
+    visit: &'a mut dyn FnMut(ScannedKey<'_>) -> bool,
+    current: Option<CurrentKey>,
     keys: usize,
-    enough: bool,
+    should_stop: bool,
     next: Option<u64>,
 }
 
 /// The key whose rows are being scanned.
-struct Current {
+struct CurrentKey {
     /// The common prefix of its row keys.
-    shared: Vec<u8>,
+    key_prefix: Vec<u8>,
     prefix: u32,
     db: u8,
     key_at: usize,
-    found: Option<Found>,
+    assembler: Option<RecordAssembler>,
     is_large: bool,
 }
 
 impl Walker<'_> {
     fn row(&mut self, row_key: &[u8], row_value: &[u8]) -> Result<Advance, StorageError> {
         let parts = decode_row_key(row_key)?;
-        if !self.current.as_ref().is_some_and(|current| current.is_of(row_key)) {
+        if !self.current.as_ref().is_some_and(|current| current.owns_row(row_key)) {
             self.leave_key()?;
             let prefix_changes = self.current.as_ref().is_some_and(|current| current.prefix != parts.prefix);
-            if self.enough && prefix_changes {
+            if self.should_stop && prefix_changes {
                 self.next = Some(u64::from(parts.prefix));
                 return Ok(Advance::Stop);
             }
             self.enter_key(&parts, row_key);
         }
         let strings = if matches!(self.range.detail, Detail::Values) { Strings::All } else { Strings::None };
-        match self.current.as_mut().and_then(|current| current.found.as_mut()) {
-            Some(found) => {
-                let step = found.take(&parts, &decode_row_value(row_value)?, strings)?;
-                Ok(if found.elements() > self.range.detail.elements_max() { Advance::Stop } else { step })
+        match self.current.as_mut().and_then(|current| current.assembler.as_mut()) {
+            Some(assembler) => {
+                let step = assembler.add_row(&parts, &decode_row_value(row_value)?, strings)?;
+                Ok(if assembler.elements() > self.range.detail.elements_max() { Advance::Stop } else { step })
             }
             None if parts.part.is_some() || matches!(parts.cell, Cell::Element { .. }) => {
                 Ok(Advance::NextKey)
@@ -256,27 +257,27 @@ impl Walker<'_> {
     /// resume.
     fn read_large(&mut self, engine: &dyn Engine) -> Result<Option<Vec<u8>>, StorageError> {
         let detail = self.range.detail;
-        let has_many = |found: &Found| found.elements() > detail.elements_max();
+        let has_many = |assembler: &RecordAssembler| assembler.elements() > detail.elements_max();
         let is_unread =
-            |current: &&mut Current| !current.is_large && current.found.as_ref().is_some_and(has_many);
+            |current: &&mut CurrentKey| !current.is_large && current.assembler.as_ref().is_some_and(has_many);
         let Some(current) = self.current.as_mut().filter(is_unread) else { return Ok(None) };
-        let key = KeyRef::new(current.db, current.shared.get(current.key_at..).unwrap_or_default());
-        (current.found, current.is_large) = (Some(detail.read_large(engine, key)?), true);
+        let key = KeyRef::new(current.db, current.key_prefix.get(current.key_at..).unwrap_or_default());
+        (current.assembler, current.is_large) = (Some(detail.read_large(engine, key)?), true);
         // Greater than every cell kind.
-        Ok(Some([&current.shared[..], &[0xff]].concat()))
+        Ok(Some([&current.key_prefix[..], &[0xff]].concat()))
     }
 
     fn enter_key(&mut self, parts: &RowKey<'_>, row_key: &[u8]) {
-        let mut shared = self.current.take().map(|current| current.shared).unwrap_or_default();
-        shared.clear();
-        shared.extend_from_slice(row_key.get(..parts.key_bytes).unwrap_or_default());
+        let mut key_prefix = self.current.take().map(|current| current.key_prefix).unwrap_or_default();
+        key_prefix.clear();
+        key_prefix.extend_from_slice(row_key.get(..parts.key_bytes).unwrap_or_default());
         let wanted = self.range.db.is_none_or(|db| db == parts.db) && (self.wanted)(parts.db, parts.key);
-        self.current = Some(Current {
-            shared,
+        self.current = Some(CurrentKey {
+            key_prefix,
             prefix: parts.prefix,
             db: parts.db,
             key_at: parts.key_bytes - parts.key.len(),
-            found: wanted.then(Found::default),
+            assembler: wanted.then(RecordAssembler::default),
             is_large: false,
         });
     }
@@ -284,32 +285,32 @@ impl Walker<'_> {
     /// Visits the key whose rows just ended, if any.
     fn leave_key(&mut self) -> Result<(), StorageError> {
         let Some(current) = self.current.as_mut() else { return Ok(()) };
-        current.found.as_ref().map_or(Ok(()), Found::check)?;
+        current.assembler.as_ref().map_or(Ok(()), RecordAssembler::check)?;
         self.keys += 1;
-        let key = current.shared.get(current.key_at..).unwrap_or_default();
-        let sibling_cells = current.found.as_ref().map_or(0, Found::sibling_cells);
-        let elements = current.found.as_ref().map_or(0, Found::elements);
-        let bytes_left_out = current.found.as_ref().map_or(0, |found| found.bytes_left_out);
-        let found = current.found.take().map(|found| (current.db, key, found.into_record()));
+        let key = current.key_prefix.get(current.key_at..).unwrap_or_default();
+        let sibling_cells = current.assembler.as_ref().map_or(0, RecordAssembler::sibling_cells);
+        let elements = current.assembler.as_ref().map_or(0, RecordAssembler::elements);
+        let omitted_bytes = current.assembler.as_ref().map_or(0, |found| found.omitted_bytes);
+        let found = current.assembler.take().map(|found| (current.db, key, found.into_record()));
         let slot = KeyRef::at(current.db, key, u64::from(current.prefix) << 32).slot();
-        if !(self.visit)(Seen {
+        if !(self.visit)(ScannedKey {
             slot,
-            found,
+            entry: found,
             sibling_cells,
             elements,
-            bytes_left_out,
+            omitted_bytes,
             is_large: current.is_large,
             keys: self.keys,
         }) {
-            self.enough = true;
+            self.should_stop = true;
         }
         Ok(())
     }
 }
 
-impl Current {
+impl CurrentKey {
     /// Whether `row_key` is one of this key's rows. The length before the key makes the shared part prefix-free.
-    fn is_of(&self, row_key: &[u8]) -> bool {
-        row_key.starts_with(&self.shared)
+    fn owns_row(&self, row_key: &[u8]) -> bool {
+        row_key.starts_with(&self.key_prefix)
     }
 }

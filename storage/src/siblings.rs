@@ -130,7 +130,7 @@ impl VersionVector {
     }
 
     /// Advances the vector to cover `dot`, and with it all earlier events of its actor.
-    pub fn see(&mut self, dot: Dot) {
+    pub fn observe(&mut self, dot: Dot) {
         if dot.event == 0 {
             return;
         }
@@ -146,7 +146,7 @@ impl VersionVector {
 
     /// Advances the vector to cover every event that `other` covers.
     pub fn join(&mut self, other: &VersionVector) {
-        other.iter().for_each(|dot| self.see(dot));
+        other.iter().for_each(|dot| self.observe(dot));
     }
 
     /// Keeps only the actors that satisfy `keep`. Pruning makes no false claim: the vector merely covers
@@ -168,26 +168,26 @@ impl<'a> SiblingSet<'a> {
     }
 
     fn find(&self, dot: Dot) -> Option<&Sibling<'a>> {
-        let at = self.siblings.binary_search_by_key(&place(dot), |sibling| place(sibling.dot)).ok()?;
+        let at = self.siblings.binary_search_by_key(&sort_key(dot), |sibling| sort_key(sibling.dot)).ok()?;
         self.siblings.get(at)
     }
 
-    fn holds(&self, dot: Dot) -> bool {
+    fn contains(&self, dot: Dot) -> bool {
         self.find(dot).is_some()
     }
 
     /// Merges two replicas' sets: a value stays if both hold it, or if one holds it and the other has not
     /// seen it. Commutative, associative and idempotent. A value wins over its swept form.
     pub fn join(&self, other: &SiblingSet<'a>) -> SiblingSet<'a> {
-        let staying = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
+        let surviving = |sibling: &Sibling<'a>| match other.find(sibling.dot) {
             Some(theirs) if sibling.is_swept => Some(*theirs),
             Some(_) => Some(*sibling),
             None => Some(*sibling).filter(|sibling| !other.seen.covers(sibling.dot)),
         };
-        let mut siblings: Vec<Sibling<'a>> = self.siblings.iter().filter_map(staying).collect();
+        let mut siblings: Vec<Sibling<'a>> = self.siblings.iter().filter_map(surviving).collect();
         let added = other.siblings.iter().filter(|sibling| !self.seen.covers(sibling.dot));
         siblings.extend(added);
-        siblings.sort_unstable_by_key(|sibling| place(sibling.dot));
+        siblings.sort_unstable_by_key(|sibling| sort_key(sibling.dot));
         let mut seen = self.seen.clone();
         seen.join(&other.seen);
         SiblingSet { seen, siblings }
@@ -196,7 +196,7 @@ impl<'a> SiblingSet<'a> {
     /// Whether joining `other` would change nothing.
     pub fn descends(&self, other: &SiblingSet<'_>) -> bool {
         let has_replaced =
-            |sibling: &Sibling<'_>| other.seen.covers(sibling.dot) && !other.holds(sibling.dot);
+            |sibling: &Sibling<'_>| other.seen.covers(sibling.dot) && !other.contains(sibling.dot);
         self.seen.descends(&other.seen) && !self.siblings.iter().any(has_replaced)
     }
 
@@ -210,8 +210,8 @@ impl<'a> SiblingSet<'a> {
     }
 
     /// Advances the vector to cover `dot`, without adding a value.
-    pub fn see(&mut self, dot: Dot) {
-        self.seen.see(dot);
+    pub fn observe(&mut self, dot: Dot) {
+        self.seen.observe(dot);
     }
 
     /// Drops the values that do not satisfy `keep`, as if they had been replaced.
@@ -245,20 +245,20 @@ impl<'a> SiblingSet<'a> {
     /// Adds a value. The vector must not already cover its dot.
     pub fn put(&mut self, sibling: Sibling<'a>) {
         debug_assert!(!self.seen.covers(sibling.dot), "a dot must identify exactly one write");
-        self.seen.see(sibling.dot);
-        let at = self.siblings.partition_point(|other| place(other.dot) < place(sibling.dot));
+        self.seen.observe(sibling.dot);
+        let at = self.siblings.partition_point(|other| sort_key(other.dot) < sort_key(sibling.dot));
         self.siblings.insert(at, sibling);
     }
 
     /// Prunes the actors that have no sibling, except `actor`. Safe only on a new base, on which none of them
     /// can have written; otherwise a replaced value could be resurrected.
-    pub fn forget_others(&mut self, actor: u64) {
+    pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));
     }
 }
 
 /// The sort key of a sibling: actor, then event.
-fn place(dot: Dot) -> (u64, u64) {
+fn sort_key(dot: Dot) -> (u64, u64) {
     (dot.actor, dot.event)
 }

@@ -19,7 +19,7 @@ pub struct SlotRun {
 
 impl SlotRun {
     /// The slots that `range` overlaps; `None` if it is empty or extends past the ring.
-    pub fn touching(range: PrefixRange) -> Option<SlotRun> {
+    pub fn overlapping(range: PrefixRange) -> Option<SlotRun> {
         if range.from >= range.end || range.end > u64::from(SLOTS) * SLOT_PREFIXES {
             return None;
         }
@@ -99,11 +99,11 @@ impl SlotSet {
 
     /// Removes `slot`. Returns whether it was present.
     pub fn remove(&mut self, slot: Slot) -> bool {
-        let was_in = self.contains(slot);
+        let was_present = self.contains(slot);
         if let Some(word) = self.0.get_mut(usize::from(slot) / 64) {
             *word &= !(1 << (slot % 64));
         }
-        was_in
+        was_present
     }
 
     #[inline]
@@ -127,12 +127,12 @@ impl SlotSet {
     }
 
     /// In-place union with `other`.
-    pub fn add(&mut self, other: &SlotSet) {
+    pub fn union_with(&mut self, other: &SlotSet) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word |= other);
     }
 
     /// In-place intersection with `other`.
-    pub fn keep(&mut self, other: &SlotSet) {
+    pub fn intersect(&mut self, other: &SlotSet) {
         self.0.iter_mut().zip(other.0.iter()).for_each(|(word, other)| *word &= other);
     }
 
@@ -190,7 +190,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_and_sets_are_the_same(slots in prop::collection::btree_set(0..SLOTS, 0..200)) {
+        fn a_set_round_trips_through_runs_and_bytes(slots in prop::collection::btree_set(0..SLOTS, 0..200)) {
             let mut set = SlotSet::default();
             slots.iter().for_each(|&slot| set.insert(slot));
             prop_assert_eq!(set.iter().collect::<Vec<_>>(), slots.iter().copied().collect::<Vec<_>>());
@@ -204,15 +204,15 @@ mod tests {
     }
 
     #[test]
-    fn a_run_of_slots_is_a_range_of_prefixes_and_back() {
+    fn slot_runs_round_trip_through_prefix_ranges() {
         for (first, last) in [(0, 0), (7, 7), (7, 9), (0, SLOTS - 1)] {
             let run = SlotRun { first, last };
-            assert_eq!(SlotRun::touching(run.prefixes()), Some(run));
+            assert_eq!(SlotRun::overlapping(run.prefixes()), Some(run));
         }
         assert_eq!(SlotSet::all().runs(), [SlotRun { first: 0, last: SLOTS - 1 }]);
         let all = SlotRun { first: 0, last: SLOTS - 1 }.prefixes();
         assert_eq!((all.from, all.end), (0, crate::scan::PREFIX_END));
-        assert_eq!(SlotRun::touching(PrefixRange { from: 5, end: 5 }), None);
-        assert_eq!(SlotRun::touching(PrefixRange { from: 5, end: all.end + 1 }), None);
+        assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: 5 }), None);
+        assert_eq!(SlotRun::overlapping(PrefixRange { from: 5, end: all.end + 1 }), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Store statistics, for `/metrics` and `INFO`.
 
-use crate::room::DiskStats;
+use crate::disk_space::DiskStats;
 use crate::tree::TreeStats;
 
 /// Counters and gauges of an engine. Counters start at zero when the store is opened.
@@ -30,13 +30,13 @@ pub struct EngineStats {
 
 /// Statistics on disk corruption (checksum mismatches).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DamageStats {
+pub struct CorruptionStats {
     /// Number of reads and writes that failed because they, or a compaction, hit corruption.
     pub errors: u64,
     /// Whether the store needs to be [salvaged](crate::Store::salvage).
-    pub is_waiting: bool,
+    pub needs_salvage: bool,
     /// Number of completed salvages.
-    pub times_mended: u64,
+    pub salvages: u64,
     /// Number of slots that may have lost rows. They serve no replica reads until anti-entropy has completed.
     pub incomplete_slots: u64,
 }
@@ -58,7 +58,7 @@ pub struct StoreStats {
     /// Bytes in the row cache.
     pub cache_bytes: u64,
     pub tree: TreeStats,
-    pub damage: DamageStats,
+    pub corruption: CorruptionStats,
     pub disk: DiskStats,
     pub engine: EngineStats,
 }

@@ -8,91 +8,91 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
+use crate::access_stats::AccessStats;
 use crate::batch::Batch;
 use crate::cache::{Lookup, RowCache};
-use crate::census::Census;
-use crate::changes::{Change, ChangeLog, Changes};
-use crate::engine::memory::{Memory, MemoryDisk};
+use crate::changes::{ChangeLog, KeyChange, KeyChanges};
+use crate::disk_space::{DiskStats, SpaceMonitor};
+use crate::engine::memory::{MemoryDisk, MemoryEngine};
 use crate::engine::{Engine, Tier};
 use crate::error::StorageError;
-use crate::expiry::{self, Due, ExpiryCursor};
+use crate::expiry::{self, DueEntry, ExpiryCursor};
 use crate::family::Family;
-use crate::hints::HintTallies;
-use crate::horizon::{self, Horizons};
-use crate::incomplete::Incomplete;
-use crate::key::{Extent, KeyRef};
-use crate::latest::Latest;
+use crate::flush_version::{self, FlushVersions};
+use crate::hints::HintIndex;
+use crate::incomplete::IncompleteSlots;
+use crate::key::{KeyRef, Projection};
+use crate::key_counts::KeyCounts;
 use crate::options::{FsyncPolicy, StoreOptions};
-use crate::purge::PurgeHorizons;
-use crate::read::futile::Futile;
+use crate::purge::GcWatermarks;
+use crate::read::miss_backoff::MissBackoff;
 use crate::read::{self, Strings};
 use crate::record::Record;
-use crate::room::{DiskStats, Room};
-use crate::scan::{self, Detail, KeysPage, Limits, Range, ScanPage};
+use crate::scan::{self, Detail, KeysPage, Limits, ScanPage, ScanSpec};
 use crate::slots::SlotRun;
 use crate::stats::StoreStats;
-use crate::tree::{PrefixRange, Tree};
-use crate::usage::Usage;
+use crate::timestamp_bounds::TimestampBounds;
+use crate::tree::{MerkleTrees, PrefixRange};
 use crate::version::{Hlc, UnixMillis, Version};
 
 mod checkpoint;
 mod commit;
 mod count;
-mod documents;
 mod format;
 mod hints;
 mod large;
-mod mend;
+mod measure;
+mod metadata;
 mod purge;
+mod salvage;
 mod sweep;
 mod transactions;
 mod tree;
-mod weigh;
 
-use documents::META_CLOCK_MARK;
+use metadata::META_CLOCK_MARK;
 
-pub use crate::cache::TOUCHED_MAX;
+pub use crate::cache::PREFETCH_KEYS_MAX;
 pub use checkpoint::Checkpoint;
 pub use format::FORMAT;
 pub use large::ElementsPage;
+pub use measure::{EvictionSample, MeasureRequest, MeasuredPage};
 pub use purge::PurgeStep;
 pub use sweep::{SweepPass, SweepStep};
-pub use weigh::{Sample, Weigh, Weighed};
 
 /// Maximum number of keys that one page of [`Store::live_keys`] scans: a few milliseconds of work.
-const PASSED_KEYS_MAX: usize = 1 << 14;
+const SCANNED_KEYS_MAX: usize = 1 << 14;
 
-const META_HORIZONS: &str = "storage.horizons";
+const META_FLUSH_VERSIONS: &str = "storage.horizons";
 
 /// Versioned rows on disk. `Send + Sync`; the node's workers share one.
 pub struct Store {
     engine: Box<dyn Engine>,
     cache: RowCache,
-    horizons: Horizons,
-    purge: PurgeHorizons,
+    flush_versions: FlushVersions,
+    gc_watermarks: GcWatermarks,
     fsync: FsyncPolicy,
     poison: OnceLock<String>,
     /// Upper bound on the timestamps of all rows in the engine. Persisted by the commits that raise it.
     clock_mark: AtomicU64,
     /// Serializes read-modify-writes of the meta column family. Commits take it too, so it is never held
     /// across a disk read or a sync.
-    documents: Mutex<()>,
-    census: Census,
+    meta_lock: Mutex<()>,
+    key_counts: KeyCounts,
     /// Number of keys that recounts have added to the row cache's Bloom filter since startup.
-    keys_learnt: AtomicUsize,
+    keys_in_filter: AtomicUsize,
     /// The highest timestamp of any row, or slightly more.
     newest: AtomicU64,
-    latest: Latest,
+    bounds: TimestampBounds,
     changes: ChangeLog,
     /// Per-actor rows that were rejected by a full disk, to be written once space is available.
-    refused: Mutex<Batch>,
+    rejected_rows: Mutex<Batch>,
     /// Callers' metadata records that were rejected by a full disk, by name.
-    unwritten: Mutex<BTreeMap<String, Vec<u8>>>,
-    hints: HintTallies,
-    tree: Tree,
-    incomplete: Incomplete,
-    room: Room,
-    usage: Usage,
+    pending_meta: Mutex<BTreeMap<String, Vec<u8>>>,
+    hints: HintIndex,
+    tree: MerkleTrees,
+    incomplete: IncompleteSlots,
+    space: SpaceMonitor,
+    access_stats: AccessStats,
     /// Held while a salvaged copy replaces the database, so that no Merkle tree or key count mixes data from
     /// both.
     replacing: RwLock<()>,
@@ -103,12 +103,12 @@ pub struct Store {
     /// Hashes of the keys known to be large, uncached collections, so that none is scanned twice to find that
     /// out. For a collection that does not fit in the cache, the value is its register's version at that
     /// time.
-    large: Mutex<HashMap<u64, Option<Version>>>,
+    large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
     loading: Mutex<()>,
     /// Held while a very long string is read.
     assembling: Mutex<()>,
-    futile: Futile,
+    miss_backoff: MissBackoff,
 }
 
 impl Store {
@@ -116,13 +116,13 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::InUse`] if another process has it open, [`StorageError::UnknownFormat`] if another
-    /// version of Gyre wrote it, and [`StorageError::Failed`] or [`StorageError::Damaged`] if it cannot be
+    /// version of Gyre wrote it, and [`StorageError::Failed`] or [`StorageError::Corrupt`] if it cannot be
     /// read.
     #[cfg(feature = "rocksdb")]
     pub fn open(options: &StoreOptions) -> Result<Store, StorageError> {
-        let horizons = Horizons::default();
-        let engine = crate::engine::rocks::Rocks::open(options, horizons.clone())?;
-        Store::on_engine(Box::new(engine), horizons, options)
+        let flush_versions = FlushVersions::default();
+        let engine = crate::engine::rocks::RocksEngine::open(options, flush_versions.clone())?;
+        Store::from_engine(Box::new(engine), flush_versions, options)
     }
 
     /// Creates an empty in-memory store, whose data is lost when it is dropped.
@@ -134,67 +134,67 @@ impl Store {
 
     /// Opens the store on a simulated disk. Ignores `options.dir` and the RocksDB size options.
     pub fn open_memory(disk: &MemoryDisk, options: &StoreOptions) -> Result<Store, StorageError> {
-        let horizons = Horizons::default();
-        let engine = Memory::new(disk.clone(), horizons.clone());
-        Store::on_engine(Box::new(engine), horizons, options)
+        let flush_versions = FlushVersions::default();
+        let engine = MemoryEngine::new(disk.clone(), flush_versions.clone());
+        Store::from_engine(Box::new(engine), flush_versions, options)
     }
 
-    fn on_engine(
+    fn from_engine(
         engine: Box<dyn Engine>,
-        horizons: Horizons,
+        flush_versions: FlushVersions,
         options: &StoreOptions,
     ) -> Result<Store, StorageError> {
         format::check(engine.as_ref())?;
-        if let Some(bytes) = engine.get(Family::Meta, META_HORIZONS.as_bytes())? {
-            horizons.store(horizon::decode(&bytes)?);
+        if let Some(bytes) = engine.get(Family::Meta, META_FLUSH_VERSIONS.as_bytes())? {
+            flush_versions.store(flush_version::decode(&bytes)?);
         }
         let clock_mark = match engine.get(Family::Meta, META_CLOCK_MARK.as_bytes())? {
             Some(bytes) => Hlc(u64::from_be_bytes(
-                bytes.try_into().map_err(|_| StorageError::damaged("malformed clock mark"))?,
+                bytes.try_into().map_err(|_| StorageError::corrupt("malformed clock mark"))?,
             )),
             None => Hlc::ZERO,
         };
         let mark =
             if clock_mark == Hlc::ZERO { Version::ZERO } else { Version { hlc: clock_mark, node: u64::MAX } };
-        let hints = HintTallies::open(engine.as_ref(), options.hint_bytes_max)?;
-        let tree = Tree::open(engine.as_ref())?;
-        let incomplete = Incomplete::open(engine.as_ref())?;
-        let purge = PurgeHorizons::open(engine.as_ref())?;
-        let census = Census::new(horizons.all());
+        let hints = HintIndex::open(engine.as_ref(), options.hint_bytes_max)?;
+        let tree = MerkleTrees::open(engine.as_ref())?;
+        let incomplete = IncompleteSlots::open(engine.as_ref())?;
+        let gc_watermarks = GcWatermarks::open(engine.as_ref())?;
+        let key_counts = KeyCounts::new(flush_versions.all());
         let store = Store {
             engine,
             hints,
             tree,
             incomplete,
-            room: Room::default(),
-            usage: Usage::default(),
+            space: SpaceMonitor::default(),
+            access_stats: AccessStats::default(),
             replacing: RwLock::default(),
             cache: RowCache::new(options.row_cache_bytes, mark),
-            horizons,
-            purge,
+            flush_versions,
+            gc_watermarks,
             fsync: options.fsync,
             poison: OnceLock::new(),
             clock_mark: AtomicU64::new(clock_mark.0),
-            documents: Mutex::new(()),
-            census,
-            keys_learnt: AtomicUsize::default(),
+            meta_lock: Mutex::new(()),
+            key_counts,
+            keys_in_filter: AtomicUsize::default(),
             newest: AtomicU64::new(clock_mark.0),
-            latest: Latest::new(clock_mark),
+            bounds: TimestampBounds::new(clock_mark),
             changes: ChangeLog::default(),
-            refused: Mutex::default(),
-            unwritten: Mutex::default(),
+            rejected_rows: Mutex::default(),
+            pending_meta: Mutex::default(),
             commits: AtomicU64::default(),
             rows_committed: AtomicU64::default(),
             large_elements: options.large_elements,
-            large: Mutex::default(),
+            large_keys: Mutex::default(),
             loading: Mutex::default(),
             assembling: Mutex::default(),
-            futile: Futile::default(),
+            miss_backoff: MissBackoff::default(),
         };
         // Corruption must not prevent opening the store. A later recount will report it.
         if let Ok(true) = store.is_empty() {
-            store.census.set_empty();
-            store.cache.set_all_learnt(true);
+            store.key_counts.set_empty();
+            store.cache.set_filter_complete(true);
         }
         Ok(store)
     }
@@ -220,68 +220,68 @@ impl Store {
     /// miss a row whose commit is in progress. After a restart, true for every version up to the newest in
     /// the store.
     pub fn may_have_newer(&self, key: KeyRef<'_>, version: Version) -> bool {
-        self.latest.row(key.hash64()) >= version.hlc
+        self.bounds.row(key.hash64()) >= version.hlc
     }
 
     /// Registers a read-modify-write (RMW) of `key` with `version`, before its read. From then on,
-    /// [`Store::is_behind_change`] is true for older rows. Returns whether `version` is newer than every RMW
+    /// [`Store::may_have_newer_rmw`] is true for older rows. Returns whether `version` is newer than every RMW
     /// of the key with an [unknown outcome](Store::record_unknown_outcome).
-    pub fn begin_change(&self, key: KeyRef<'_>, version: Version) -> bool {
+    pub fn begin_rmw(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
-        self.latest.begin_change(hash, version.hlc);
-        self.latest.doubtful(hash) < version.hlc
+        self.bounds.begin_rmw(hash, version.hlc);
+        self.bounds.unknown_outcomes(hash) < version.hlc
     }
 
     /// Records that an RMW of `key` with `version` was abandoned, although other nodes may have its row. A
     /// later RMW that has not seen that row must get a newer version.
-    pub fn doubt(&self, key: KeyRef<'_>, version: Version) {
-        self.latest.doubt(key.hash64(), version.hlc);
+    pub fn record_unknown_outcome(&self, key: KeyRef<'_>, version: Version) {
+        self.bounds.record_unknown_outcome(key.hash64(), version.hlc);
     }
 
     /// Whether the key with `hash` may have an RMW at least as new as `clock`, the timestamp of a row that
     /// was just committed. Such an RMW may have missed the row.
-    pub fn is_behind_change(&self, hash: u64, clock: Hlc) -> bool {
-        self.latest.change(hash) >= clock
+    pub fn may_have_newer_rmw(&self, hash: u64, clock: Hlc) -> bool {
+        self.bounds.rmw(hash) >= clock
     }
 
     /// Records a primary failover: a node other than the original primary executes the RMWs of the key with
     /// `hash` that were requested up to `requested_at`.
-    pub fn take_over(&self, hash: u64, asked_at: Hlc) {
-        self.latest.take_over(hash, asked_at);
+    pub fn record_failover(&self, hash: u64, requested_at: Hlc) {
+        self.bounds.record_failover(hash, requested_at);
     }
 
-    /// Whether [`Store::take_over`] may have covered an RMW requested at `requested_at`. After a restart, true
+    /// Whether [`Store::record_failover`] may have covered an RMW requested at `requested_at`. After a restart, true
     /// for all earlier requests.
-    pub fn is_taken_over(&self, hash: u64, asked_at: Hlc) -> bool {
-        self.latest.taken_over_until(hash) >= asked_at
+    pub fn is_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
+        self.bounds.failed_over_until(hash) >= requested_at
     }
 
     /// The keys written since sequence number `from`, which is local to this process. All these writes are
     /// visible to reads. For a while after each call, every commit takes an additional lock.
-    pub fn changes_since(&self, from: u64) -> Changes {
+    pub fn changes_since(&self, from: u64) -> KeyChanges {
         self.changes.since(from)
     }
 
     /// Whether [`Store::changes_since`] was called recently.
-    pub fn are_changes_asked(&self) -> bool {
-        self.changes.is_asked()
+    pub fn is_change_log_polled(&self) -> bool {
+        self.changes.is_polled()
     }
 
     /// Adds the expiry of `key` to the change log, since an expiry writes no row.
     pub fn note_expired(&self, key: KeyRef<'_>) {
-        self.changes.add(iter::once(Change { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
+        self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
-    /// Prefetches the cache entries of up to [`TOUCHED_MAX`] keys that are about to be read, so that their
+    /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that their
     /// memory stalls overlap. Affects only performance.
-    pub fn touch(&self, hashes: impl Iterator<Item = u64> + Clone) {
-        self.cache.touch(hashes);
+    pub fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
+        self.cache.prefetch(hashes);
     }
 
     /// Reads the newest row of each cell of `key`, limited to the key's [projection](Projection). May block on
     /// disk I/O.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        match self.read_ready(key, true)? {
+        match self.read_unless_large(key, true)? {
             Some(record) => Ok(record),
             None => Ok(self.load(key, &self.loading.lock(), usize::MAX)?.unwrap_or_default()),
         }
@@ -289,19 +289,23 @@ impl Store {
 
     /// Like [`Store::read`], with or without a long string. Returns `None` for a large collection that is not
     /// cached, unless only some of its elements are requested.
-    pub fn read_ready(&self, key: KeyRef<'_>, with_string: bool) -> Result<Option<Record>, StorageError> {
+    pub fn read_unless_large(
+        &self,
+        key: KeyRef<'_>,
+        with_string: bool,
+    ) -> Result<Option<Record>, StorageError> {
         self.read_tier(key, Tier::Disk, if with_string { Strings::All } else { Strings::Short })
     }
 
     /// Like [`Store::read`], but leaves a long string empty. For callers that need only versions, such as for
     /// a digest. May block on disk I/O.
     pub fn read_versions(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
-        self.read_ready(key, false)?.map_or_else(|| self.read(key), Ok)
+        self.read_unless_large(key, false)?.map_or_else(|| self.read(key), Ok)
     }
 
     /// Applies the GC watermark and the flush version to `record` of `key`, for returning it to a reader.
-    fn shown(&self, key: KeyRef<'_>, record: Record) -> Record {
-        self.under_horizon(key.db, self.hide_dead(key, record)).detached()
+    fn visible(&self, key: KeyRef<'_>, record: Record) -> Record {
+        self.apply_flush_version(key.db, self.hide_dead(key, record)).detached()
     }
 
     fn read_tier(
@@ -312,27 +316,29 @@ impl Store {
     ) -> Result<Option<Record>, StorageError> {
         let lookup = self.cache.get(key);
         // Count only client requests as usage: they try memory first, and background tasks do not.
-        if tier == Tier::Memory && self.usage.is_on() && !matches!(lookup, Lookup::Absent) {
-            self.usage.note(key.slot(), key.hash64());
+        if tier == Tier::Memory && self.access_stats.is_enabled() && !matches!(lookup, Lookup::Absent) {
+            self.access_stats.record_read(key.slot(), key.hash64());
         }
-        let record = match (lookup, key.extent) {
-            (Lookup::Hit(record), extent) => record.excerpt(extent),
+        let record = match (lookup, key.projection) {
+            (Lookup::Hit(record), projection) => record.project(projection),
             (Lookup::Absent, _) => {
                 self.incomplete.check(iter::once(key.slot()))?;
                 Record::ABSENT
             }
-            (Lookup::Miss(_), Extent::Places(_)) if tier == Tier::Memory => return Ok(None),
-            (Lookup::Miss(_), Extent::Places(places)) => {
-                let horizon = self.horizons.of(key.db);
-                let found = self.open_large(key)?.excerpt(places)?;
-                if found.is_cut() {
+            (Lookup::Miss(_), Projection::Elements(_)) if tier == Tier::Memory => return Ok(None),
+            (Lookup::Miss(_), Projection::Elements(ids)) => {
+                let flush_version = self.flush_versions.for_db(key.db);
+                let found = self.open_large(key)?.projection(ids)?;
+                if found.is_string_omitted() {
                     // The string is part of the result, and repair sends it to replicas that lack it.
-                    return Ok(Some(self.read(key.to(Extent::Whole))?.excerpt(key.extent)));
+                    return Ok(Some(
+                        self.read(key.with_projection(Projection::Whole))?.project(key.projection),
+                    ));
                 }
                 self.incomplete.check(iter::once(key.slot()))?;
-                found.into_record().without_old_elements(horizon)
+                found.into_record().without_flushed_elements(flush_version)
             }
-            (Lookup::Miss(_), _) if self.large.lock().contains_key(&key.hash64()) => return Ok(None),
+            (Lookup::Miss(_), _) if self.large_keys.lock().contains_key(&key.hash64()) => return Ok(None),
             (Lookup::Miss(ticket), _) => {
                 let read = || {
                     read::newest(
@@ -344,7 +350,7 @@ impl Store {
                         &self.assembling,
                     )
                 };
-                let found = if tier == Tier::Memory { self.futile.unless(read) } else { read() };
+                let found = if tier == Tier::Memory { self.miss_backoff.attempt(read) } else { read() };
                 let Some(found) = found? else {
                     if tier == Tier::Disk {
                         self.note_large(key, None);
@@ -352,23 +358,23 @@ impl Store {
                     return Ok(None);
                 };
                 self.incomplete.check(iter::once(key.slot()))?;
-                let is_cut = found.is_cut();
-                let record = found.into_record().without_old_elements(self.horizons.of(key.db));
-                if is_cut { record } else { self.cache.fill(key, ticket, record) }
+                let is_string_omitted = found.is_string_omitted();
+                let record = found.into_record().without_flushed_elements(self.flush_versions.for_db(key.db));
+                if is_string_omitted { record } else { self.cache.fill(key, ticket, record) }
             }
         };
-        Ok(Some(self.shown(key, record)))
+        Ok(Some(self.visible(key, record)))
     }
 
     /// Fails if `from..end` overlaps an incomplete slot. Call it after reading that range.
     fn check_complete(&self, from: u64, end: u64) -> Result<(), StorageError> {
-        let run = SlotRun::touching(PrefixRange { from, end });
+        let run = SlotRun::overlapping(PrefixRange { from, end });
         self.incomplete.check(run.into_iter().flat_map(SlotRun::iter))
     }
 
-    fn under_horizon(&self, db: u8, record: Record) -> Record {
-        let horizon = self.horizons.of(db);
-        if horizon == Version::ZERO { record } else { record.under_horizon(horizon) }
+    fn apply_flush_version(&self, db: u8, record: Record) -> Record {
+        let flush_version = self.flush_versions.for_db(db);
+        if flush_version == Version::ZERO { record } else { record.apply_flush_version(flush_version) }
     }
 
     /// A page of the keys of database `db` (all databases if `None`) whose position prefix is in `from..end`,
@@ -387,8 +393,8 @@ impl Store {
         with_values: bool,
     ) -> Result<ScanPage, StorageError> {
         let range =
-            Range { db, from, end, detail: if with_values { Detail::Values } else { Detail::Versions } };
-        let page = scan::page(self.engine.as_ref(), &self.horizons, range, keys_max, bytes_max)?;
+            ScanSpec { db, from, end, detail: if with_values { Detail::Values } else { Detail::Versions } };
+        let page = scan::page(self.engine.as_ref(), &self.flush_versions, range, keys_max, bytes_max)?;
         self.check_complete(from, page.next.unwrap_or(end))?;
         Ok(page)
     }
@@ -409,24 +415,27 @@ impl Store {
         now: UnixMillis,
     ) -> Result<KeysPage, StorageError> {
         let mut page = KeysPage::default();
-        let mut limits = Limits { keys: keys_max, bytes: bytes_max, passed: PASSED_KEYS_MAX };
-        let (counted, mut left) = (self.counted(), SlotRun::touching(PrefixRange { from, end }));
-        while let Some(run) = left.and_then(|left| self.census.first_alive(db, left, now)) {
+        let mut limits = Limits { keys: keys_max, bytes: bytes_max, scanned: SCANNED_KEYS_MAX };
+        let (visibility, mut remaining) =
+            (self.visibility(), SlotRun::overlapping(PrefixRange { from, end }));
+        while let Some(run) =
+            remaining.and_then(|remaining| self.key_counts.first_live_run(db, remaining, now))
+        {
             let PrefixRange { from: first, end: last } = run.prefixes();
-            let range = Range {
+            let range = ScanSpec {
                 db: Some(db),
                 from: from.max(first),
                 end: end.min(last),
-                detail: Detail::Life(&counted),
+                detail: Detail::Expiry(&visibility),
             };
             let engine = self.engine.as_ref();
-            limits = scan::live_keys(engine, &counted, range, limits, now, &mut page)?;
+            limits = scan::live_keys(engine, &visibility, range, limits, now, &mut page)?;
             if page.next.is_some() {
                 break;
             }
-            left = SlotRun::touching(PrefixRange { from: last, end });
-            if page.keys.len() >= limits.keys || limits.bytes == 0 || limits.passed == 0 {
-                page.next = left.map(|_| last);
+            remaining = SlotRun::overlapping(PrefixRange { from: last, end });
+            if page.keys.len() >= limits.keys || limits.bytes == 0 || limits.scanned == 0 {
+                page.next = remaining.map(|_| last);
                 break;
             }
         }
@@ -437,51 +446,51 @@ impl Store {
     /// Up to `limit` entries of the expiry index that are due at `now`, earliest first: those that
     /// [`Store::sweep`] would process. An entry identifies a row that was written with that expiry, and that
     /// a newer row may have superseded since.
-    pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<Due>, StorageError> {
+    pub fn expired(&self, now: UnixMillis, limit: usize) -> Result<Vec<DueEntry>, StorageError> {
         Ok(expiry::due(self.engine.as_ref(), Vec::new(), now, limit)?.0)
     }
 
     /// Like [`Store::expired`], for the entries after `cursor`. Also returns the next cursor if more entries
     /// may be due.
-    pub fn expired_behind(
+    pub fn expired_after(
         &self,
         cursor: ExpiryCursor,
         now: UnixMillis,
         limit: usize,
-    ) -> Result<(Vec<Due>, Option<ExpiryCursor>), StorageError> {
+    ) -> Result<(Vec<DueEntry>, Option<ExpiryCursor>), StorageError> {
         let (due, last) = expiry::due(self.engine.as_ref(), cursor.0, now, limit)?;
         let next = (due.len() == limit).then_some(ExpiryCursor(last));
         Ok((due, next))
     }
 
     /// The flush version of database `db`; [`Version::ZERO`] if it was never flushed.
-    pub fn horizon(&self, db: u8) -> Version {
-        self.horizons.of(db)
+    pub fn flush_version(&self, db: u8) -> Version {
+        self.flush_versions.for_db(db)
     }
 
     /// Raises the flush versions to `flush_versions`, which is indexed by database number. On return they are
     /// durable and apply to every read and scan. Flush versions never decrease.
-    pub fn set_horizons(&self, horizons: &[Version]) -> Result<(), StorageError> {
-        if self.put_horizons(horizons)? {
+    pub fn set_flush_versions(&self, flush_versions: &[Version]) -> Result<(), StorageError> {
+        if self.put_flush_versions(flush_versions)? {
             // Later commits see the new flush versions. Wait without the lock, which commits need to raise
             // the clock mark.
             self.tree.await_commits(true);
-            self.census.flush(self.horizons.all(), Hlc(self.newest.load(Ordering::SeqCst)));
-            self.changes.lose();
+            self.key_counts.flush(self.flush_versions.all(), Hlc(self.newest.load(Ordering::SeqCst)));
+            self.changes.invalidate();
         }
         // Sync even if nothing advanced: the thread that raised the flush versions may not have synced yet.
         self.sync()
     }
 
     /// Installs the flush versions without syncing. Returns whether any advanced.
-    fn put_horizons(&self, horizons: &[Version]) -> Result<bool, StorageError> {
-        let _exclusive = self.documents.lock();
-        let Some(merged) = self.horizons.merged_with(horizons) else { return Ok(false) };
+    fn put_flush_versions(&self, flush_versions: &[Version]) -> Result<bool, StorageError> {
+        let _exclusive = self.meta_lock.lock();
+        let Some(merged) = self.flush_versions.merged_with(flush_versions) else { return Ok(false) };
         let mut batch = Batch::default();
-        batch.put_meta(META_HORIZONS, &horizon::encode(&merged));
+        batch.put_meta(META_FLUSH_VERSIONS, &flush_version::encode(&merged));
         self.tree.make_stale(&self.tree.slots_with_keys(), batch, |batch| {
-            self.write_document(batch)?;
-            self.horizons.store(merged);
+            self.write_meta(batch)?;
+            self.flush_versions.store(merged);
             Ok(())
         })?;
         Ok(true)
@@ -502,25 +511,25 @@ impl Store {
     /// cached but not used, and checks the free space. The store [is full](Store::is_full) while fewer than
     /// `reserve` bytes are free (0 means a tenth of the disk, at most 2 GiB).
     pub fn maintain(&self, reserve: u64) {
-        self.engine.release();
-        let disk = self.room.look(self.engine.space(), Some(reserve));
+        self.engine.release_idle();
+        let disk = self.space.update(self.engine.space(), Some(reserve));
         // Resume even within the reserve: deletions must proceed, or no space would ever be freed.
-        let is_refused = self.room.is_refused() || self.has_refused_rows();
-        if is_refused && disk.has_room_to_open() && self.write_again().is_ok() {
-            self.room.set_refused(false);
+        let has_rejected_writes = self.space.is_out_of_space() || self.has_rejected_rows();
+        if has_rejected_writes && disk.has_space_to_reopen() && self.resume_writes().is_ok() {
+            self.space.set_out_of_space(false);
         }
     }
 
     /// The state of the disk at the last check.
     pub fn disk(&self) -> DiskStats {
-        self.room.stats()
+        self.space.stats()
     }
 
     /// Whether callers should stop sending rows with values to this store, because its disk is nearly full.
     /// Advisory: commits of in-flight writes, deletions and metadata records succeed as long as any space is
     /// left.
     pub fn is_full(&self) -> bool {
-        self.room.is_full()
+        self.space.is_full()
     }
 
     /// The reason why the store rejects all writes, if it does.
@@ -540,8 +549,8 @@ impl Store {
             cache_entries,
             cache_bytes,
             tree: self.tree.stats(),
-            damage: self.damage(),
-            disk: self.room.stats(),
+            corruption: self.corruption_stats(),
+            disk: self.space.stats(),
             engine: self.engine.stats(),
         }
     }
@@ -564,7 +573,7 @@ impl Store {
     /// Any other error poisons the store.
     fn fail(&self, error: &StorageError) -> StorageError {
         if let StorageError::Full { .. } = error {
-            self.room.set_refused(true);
+            self.space.set_out_of_space(true);
             return error.clone();
         }
         let reason = self.poison.get_or_init(|| error.to_string()).clone();

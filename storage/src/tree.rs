@@ -37,7 +37,9 @@ use crate::record::Record;
 use crate::scan::PREFIX_END;
 use crate::slots::SlotSet;
 use crate::tree::leaves::{HEADS_END, Head, slot_of_head};
-use crate::tree::marks::{Entered, Marks, Mask, decode_mark, mark_key, place_of, segment_of};
+use crate::tree::marks::{
+    CommitGuard, DirtyMarks, SegmentMask, decode_mark, mark_key, segment_of, slot_and_bit,
+};
 use crate::version::Version;
 
 pub(crate) mod hashing;
@@ -88,23 +90,23 @@ impl PrefixRange {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct RangeSum {
+pub struct RangeDigest {
     /// The wrapping sum of the hashes of its keys.
     pub sum: u64,
     /// Number of keys in the sum, including deleted ones.
     pub keys: u64,
 }
 
-impl AddAssign for RangeSum {
-    fn add_assign(&mut self, other: RangeSum) {
+impl AddAssign for RangeDigest {
+    fn add_assign(&mut self, other: RangeDigest) {
         self.sum = self.sum.wrapping_add(other.sum);
         self.keys += other.keys;
     }
 }
 
-impl Sum for RangeSum {
-    fn sum<I: Iterator<Item = RangeSum>>(sums: I) -> RangeSum {
-        sums.fold(RangeSum::default(), |mut total, sum| {
+impl Sum for RangeDigest {
+    fn sum<I: Iterator<Item = RangeDigest>>(sums: I) -> RangeDigest {
+        sums.fold(RangeDigest::default(), |mut total, sum| {
             total += sum;
             total
         })
@@ -164,8 +166,8 @@ pub struct TreeStats {
 }
 
 /// The in-memory state of the Merkle trees.
-pub(crate) struct Tree {
-    pub(crate) marks: Marks,
+pub(crate) struct MerkleTrees {
+    pub(crate) marks: DirtyMarks,
     heads: Mutex<Box<[Head]>>,
     /// Held while the metadata record is written. Slots are added before their segments are marked dirty in
     /// memory.
@@ -173,7 +175,7 @@ pub(crate) struct Tree {
     /// Held while hashing.
     pub(crate) hashing: Mutex<()>,
     /// The slot at which [`Store::refresh_tree`](crate::Store::refresh_tree) continues.
-    pub(crate) hand: AtomicU32,
+    pub(crate) next_slot: AtomicU32,
     marks_written: AtomicU64,
     segments_hashed: AtomicU64,
     keys_hashed: AtomicU64,
@@ -197,10 +199,10 @@ fn decode_stale(bytes: Option<&[u8]>) -> SlotSet {
     }
 }
 
-impl Tree {
+impl MerkleTrees {
     /// Loads the trees from `engine`. Reads each slot's head, but not its leaves. If the heads or the dirty
     /// marks are unreadable, all slots are stale.
-    pub(crate) fn open(engine: &dyn Engine) -> Result<Tree, StorageError> {
+    pub(crate) fn open(engine: &dyn Engine) -> Result<MerkleTrees, StorageError> {
         let stored = decode_stale(engine.get(Family::Meta, META_TREE.as_bytes())?.as_deref());
         let mut stale = stored.clone();
         let mut heads = vec![Head::default(); usize::from(SLOTS)].into_boxed_slice();
@@ -212,18 +214,18 @@ impl Tree {
             }
             Ok(Advance::Next)
         });
-        let mut marked: Vec<(Slot, Mask)> = Vec::new();
+        let mut marked: Vec<(Slot, SegmentMask)> = Vec::new();
         let mut newest = 0;
         let walked = walked.and_then(|()| {
             engine.walk_range(Family::Dirty, &[], None, &mut |key, _| {
                 let (segment, generation) = decode_mark(key)?;
-                marked.push(place_of(segment));
+                marked.push(slot_and_bit(segment));
                 newest = newest.max(generation);
                 Ok(Advance::Next)
             })
         });
         match walked {
-            Err(StorageError::Damaged { .. }) => stale = SlotSet::all(),
+            Err(StorageError::Corrupt { .. }) => stale = SlotSet::all(),
             walked => walked?,
         }
         if stale != stored {
@@ -231,14 +233,14 @@ impl Tree {
             put_stale(&stale, &mut batch);
             engine.write(batch.encoded(), false)?;
         }
-        let marks = Marks::new(newest + 1);
-        marks.set(marked.into_iter().chain(stale.iter().map(|slot| (slot, Mask::MAX))));
-        Ok(Tree {
+        let marks = DirtyMarks::new(newest + 1);
+        marks.set(marked.into_iter().chain(stale.iter().map(|slot| (slot, SegmentMask::MAX))));
+        Ok(MerkleTrees {
             marks,
             heads: Mutex::new(heads),
             stale: Mutex::new(stale),
             hashing: Mutex::default(),
-            hand: AtomicU32::default(),
+            next_slot: AtomicU32::default(),
             marks_written: AtomicU64::default(),
             segments_hashed: AtomicU64::default(),
             keys_hashed: AtomicU64::default(),
@@ -246,31 +248,31 @@ impl Tree {
     }
 
     /// Adds an empty set of stale slots to `batch`, for a new directory without rows.
-    pub(crate) fn begin_empty(batch: &mut Batch) {
+    pub(crate) fn put_empty(batch: &mut Batch) {
         put_stale(&SlotSet::default(), batch);
     }
 
     /// Begins a commit of `batch`. Adds a dirty mark for each segment that it changes, unless a durable one
     /// exists.
-    pub(crate) fn begin(&self, batch: &mut Batch) -> Marking<'_> {
-        let entered = self.marks.enter();
-        let mut fresh: Vec<u32> =
-            batch.prefixes().map(segment_of).filter(|segment| !entered.has(*segment)).collect();
-        if !fresh.is_empty() {
-            fresh.sort_unstable();
-            fresh.dedup();
-            for segment in &fresh {
-                batch.put(Family::Dirty, &mark_key(*segment, entered.generation()), &[]);
+    pub(crate) fn begin(&self, batch: &mut Batch) -> PendingMarks<'_> {
+        let guard = self.marks.enter();
+        let mut new_segments: Vec<u32> =
+            batch.prefixes().map(segment_of).filter(|segment| !guard.is_marked(*segment)).collect();
+        if !new_segments.is_empty() {
+            new_segments.sort_unstable();
+            new_segments.dedup();
+            for segment in &new_segments {
+                batch.put(Family::Dirty, &mark_key(*segment, guard.generation()), &[]);
             }
-            self.marks_written.fetch_add(fresh.len() as u64, Ordering::Relaxed);
+            self.marks_written.fetch_add(new_segments.len() as u64, Ordering::Relaxed);
         }
-        Marking { entered, fresh }
+        PendingMarks { guard, new_segments }
     }
 
     /// Waits for all commits in flight. This ends a generation, which requires the hashing lock. If hashing
     /// is in progress and `blocking` is not set, returns `false` without waiting.
-    pub(crate) fn await_commits(&self, patient: bool) -> bool {
-        let exclusive = if patient { Some(self.hashing.lock()) } else { self.hashing.try_lock() };
+    pub(crate) fn await_commits(&self, blocking: bool) -> bool {
+        let exclusive = if blocking { Some(self.hashing.lock()) } else { self.hashing.try_lock() };
         exclusive.map(|_exclusive| self.marks.take(&[])).is_some()
     }
 
@@ -278,9 +280,9 @@ impl Tree {
         self.heads.lock().get(usize::from(slot)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn set_heads(&self, fresh: impl IntoIterator<Item = (Slot, Head)>) {
+    pub(crate) fn set_heads(&self, updated: impl IntoIterator<Item = (Slot, Head)>) {
         let mut heads = self.heads.lock();
-        for (slot, head) in fresh {
+        for (slot, head) in updated {
             if let Some(own) = heads.get_mut(usize::from(slot)) {
                 *own = head;
             }
@@ -301,17 +303,17 @@ impl Tree {
         mut batch: Batch,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let entered = self.marks.enter();
+        let guard = self.marks.enter();
         let mut stale = self.stale.lock();
-        let mut grown = stale.clone();
+        let mut updated = stale.clone();
         for slot in slots {
-            grown.insert(*slot);
+            updated.insert(*slot);
         }
-        put_stale(&grown, &mut batch);
+        put_stale(&updated, &mut batch);
         write(&mut batch)?;
-        *stale = grown;
+        *stale = updated;
         for slot in slots {
-            entered.set(*slot, Mask::MAX);
+            guard.set(*slot, SegmentMask::MAX);
         }
         Ok(())
     }
@@ -341,19 +343,19 @@ impl Tree {
 }
 
 /// A commit whose dirty marks are in its batch.
-pub(crate) struct Marking<'a> {
-    entered: Entered<'a>,
-    fresh: Vec<u32>,
+pub(crate) struct PendingMarks<'a> {
+    guard: CommitGuard<'a>,
+    new_segments: Vec<u32>,
 }
 
-impl<'a> Marking<'a> {
+impl<'a> PendingMarks<'a> {
     /// Records that the batch is written, so its dirty marks are as durable as its rows. The commit stays in
     /// flight until the returned guard is dropped.
-    pub(crate) fn written(self) -> Entered<'a> {
-        for segment in &self.fresh {
-            let (slot, bit) = place_of(*segment);
-            self.entered.set(slot, bit);
+    pub(crate) fn written(self) -> CommitGuard<'a> {
+        for segment in &self.new_segments {
+            let (slot, bit) = slot_and_bit(*segment);
+            self.guard.set(slot, bit);
         }
-        self.entered
+        self.guard
     }
 }

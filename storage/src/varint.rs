@@ -49,7 +49,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_integer_is_read_back_in_as_many_bytes_as_said(bits in any::<u64>(), shift in 0u32..64) {
+        fn every_integer_round_trips_with_the_predicted_length(bits in any::<u64>(), shift in 0u32..64) {
             let value = bits >> shift;
             let mut bytes = Vec::new();
             put(&mut bytes, value);
@@ -59,16 +59,16 @@ mod tests {
     }
 
     #[test]
-    fn an_integer_has_one_form_and_64_bits() {
+    fn overlong_truncated_and_overflowing_encodings_are_rejected() {
         assert_eq!(take(&[0]), Some((0, &[][..])));
         assert_eq!(take(&[0x80, 0]), None, "a superfluous byte");
         assert_eq!(take(&[0x80]), None, "truncated");
         let greatest = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
         assert_eq!(take(&greatest), Some((u64::MAX, &[][..])));
-        let mut too_great = greatest;
-        too_great[9] = 2;
-        assert_eq!(take(&too_great), None);
-        too_great[9] = 0x81;
-        assert_eq!(take(&too_great), None);
+        let mut too_large = greatest;
+        too_large[9] = 2;
+        assert_eq!(take(&too_large), None);
+        too_large[9] = 0x81;
+        assert_eq!(take(&too_large), None);
     }
 }

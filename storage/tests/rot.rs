@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use common::{commit, recomputed, set};
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{KeyRef, Row, StorageError, Store, StoreOptions, UnixMillis, View};
+use gyre_storage::{KeyRef, Row, StorageError, Store, StoreOptions, UnixMillis, ValueView};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -88,7 +88,7 @@ fn read_all(store: &Store) -> BTreeMap<u64, Result<Option<u64>, StorageError>> {
         let record = store.read(KeyRef::new(0, &key(number)))?;
         let round = record.register().map(|register| register.version.hlc.0);
         if let Some(round) = round {
-            assert_eq!(record.view(UnixMillis(0)), Some(View::Bytes(&value(number, round))));
+            assert_eq!(record.view(UnixMillis(0)), Some(ValueView::Bytes(&value(number, round))));
         }
         Ok(round)
     };
@@ -100,7 +100,7 @@ fn failed(all: &BTreeMap<u64, Result<Option<u64>, StorageError>>) -> Vec<u64> {
 }
 
 /// Simulates anti-entropy: stores all rows again and clears the repair marks.
-fn heal(store: &Store, newest: impl Fn(u64) -> u64) {
+fn repair(store: &Store, newest: impl Fn(u64) -> u64) {
     for number in 0..KEYS {
         let (key, value) = (key(number), value(number, newest(number)));
         commit(store, &[set(&key, newest(number), &value)]);
@@ -108,26 +108,26 @@ fn heal(store: &Store, newest: impl Fn(u64) -> u64) {
     store.clear_marks(&store.marked_slots().unwrap()).unwrap();
 }
 
-fn check_healed(store: &Store, newest: impl Fn(u64) -> u64) {
+fn check_repaired(store: &Store, newest: impl Fn(u64) -> u64) {
     for (number, found) in read_all(store) {
         assert_eq!(found, Ok(Some(newest(number))));
     }
-    assert_eq!(store.damage().incomplete_slots, 0);
+    assert_eq!(store.corruption_stats().incomplete_slots, 0);
     let slots: Vec<PrefixRange> = (0..gyre_storage::SLOTS).map(PrefixRange::of_slot).collect();
-    assert_eq!(store.tree_sums(&slots).unwrap(), recomputed(store).tree_sums(&slots).unwrap());
+    assert_eq!(store.range_digests(&slots).unwrap(), recomputed(store).range_digests(&slots).unwrap());
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Place {
+enum Level {
     Level0,
     LastLevel,
 }
 
-fn filled(dir: &Path, place: Place) -> Store {
+fn populated_store(dir: &Path, level: Level) -> Store {
     let store = open(dir);
     put(&store, 0..KEYS, 1);
     store.refresh_tree(usize::MAX).unwrap();
-    if place == Place::LastLevel {
+    if level == Level::LastLevel {
         store.compact().unwrap();
         return store;
     }
@@ -139,7 +139,7 @@ fn filled(dir: &Path, place: Place) -> Store {
 }
 
 /// A copy of the store's files.
-fn copied(dir: &Path) -> TempDir {
+fn copy_dir(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
         std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
@@ -148,72 +148,81 @@ fn copied(dir: &Path) -> TempDir {
 }
 
 #[test]
-fn damage_where_the_first_row_is_keeps_no_store_from_being_opened_nor_from_learning_its_keys() {
+fn a_store_with_a_corrupt_first_block_opens_and_rebuilds_its_key_filter_after_salvage() {
     let dir = tempfile::tempdir().unwrap();
-    drop(filled(dir.path(), Place::LastLevel));
+    drop(populated_store(dir.path(), Level::LastLevel));
     for file in tables(dir.path()).into_iter().filter(|file| has_rows(file)) {
         // In its first block.
         flip(&file, 100);
     }
     let store =
         Store::open(&StoreOptions { block_cache_bytes: 1 << 10, ..StoreOptions::new(dir.path()) }).unwrap();
-    assert!(!store.knows_all_keys() && store.settle_counts(UnixMillis(0), 100).is_err());
-    store.mend(true).unwrap();
-    while store.settle_counts(UnixMillis(0), 100).unwrap() {}
-    assert!(store.knows_all_keys());
-    heal(&store, |_| 2);
-    check_healed(&store, |_| 2);
+    assert!(!store.is_key_filter_complete() && store.recount_step(UnixMillis(0), 100).is_err());
+    store.salvage(true).unwrap();
+    while store.recount_step(UnixMillis(0), 100).unwrap() {}
+    assert!(store.is_key_filter_complete());
+    repair(&store, |_| 2);
+    check_repaired(&store, |_| 2);
 }
 
 #[test]
-fn flipped_bit_costs_a_few_slots_of_one_replica_for_a_while() {
-    for place in [Place::Level0, Place::LastLevel] {
+fn a_flipped_bit_makes_a_few_slots_unreadable_until_they_are_repaired() {
+    for level in [Level::Level0, Level::LastLevel] {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path(), place);
+        let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
         flip(&table, table.metadata().unwrap().len() / 3);
         let before = read_all(&store);
         let unreadable = failed(&before);
         assert!((1..400).contains(&unreadable.len()), "{} keys", unreadable.len());
-        assert!(store.damage().is_waiting && store.damage().errors as usize >= unreadable.len());
+        assert!(
+            store.corruption_stats().needs_salvage
+                && store.corruption_stats().errors as usize >= unreadable.len()
+        );
 
-        let lost = store.mend(true).unwrap();
-        let damage = store.damage();
-        assert_eq!((damage.is_waiting, damage.times_mended), (false, 1));
-        assert_eq!(damage.incomplete_slots as usize, lost.len());
+        let lost = store.salvage(true).unwrap();
+        let corruption = store.corruption_stats();
+        assert_eq!((corruption.needs_salvage, corruption.salvages), (false, 1));
+        assert_eq!(corruption.incomplete_slots as usize, lost.len());
         assert_eq!(store.marked_slots().unwrap().len(), lost.len());
         let after = read_all(&store);
         for (number, found) in &after {
             assert!(matches!(found, Ok(Some(1)) | Err(StorageError::Incomplete)), "{number}: {found:?}");
-            assert!(before[number].is_err() <= found.is_err(), "key {number} was lost, but its read succeeds");
+            assert!(
+                before[number].is_err() <= found.is_err(),
+                "key {number} was lost, but its read succeeds"
+            );
         }
         // Salvage also loses the neighboring keys in the first and last slot of the gap.
         assert!(failed(&after).len() <= unreadable.len() + 10);
         assert!(store.scan(Some(0), 0, 1 << 32, 10_000, 1 << 30, false).is_err());
-        assert!(store.read_held(KeyRef::new(0, &key(unreadable[0]))).is_ok(), "repair can read an incomplete slot");
+        assert!(
+            store.read_for_repair(KeyRef::new(0, &key(unreadable[0]))).is_ok(),
+            "repair can read an incomplete slot"
+        );
 
         drop(store);
         let store = open(dir.path());
         assert_eq!(failed(&read_all(&store)), failed(&after), "the same reads fail after a restart");
-        heal(&store, |_| 1);
-        check_healed(&store, |_| 1);
+        repair(&store, |_| 1);
+        check_repaired(&store, |_| 1);
         store.compact().unwrap();
-        check_healed(&store, |_| 1);
-        assert!(!store.damage().is_waiting);
+        check_repaired(&store, |_| 1);
+        assert!(!store.corruption_stats().needs_salvage);
     }
 }
 
 #[test]
-fn compaction_that_meets_the_damage_stops_no_write() {
-    for place in [Place::Level0, Place::LastLevel] {
+fn a_compaction_that_hits_corruption_does_not_stop_writes() {
+    for level in [Level::Level0, Level::LastLevel] {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path(), place);
+        let store = populated_store(dir.path(), level);
         let table = tables(dir.path()).remove(0);
         flip(&table, table.metadata().unwrap().len() / 2);
         store.compact().unwrap();
         put(&store, 0..100, 2);
-        assert!(store.damage().is_waiting && store.poisoned().is_none());
-        store.mend(true).unwrap();
+        assert!(store.corruption_stats().needs_salvage && store.poisoned().is_none());
+        store.salvage(true).unwrap();
         put(&store, 100..200, 2);
         let newest = |number| if number < 200 { 2 } else { 1 };
         for (number, found) in read_all(&store) {
@@ -221,76 +230,80 @@ fn compaction_that_meets_the_damage_stops_no_write() {
         }
         store.compact().unwrap();
         put(&store, 0..1, 2);
-        assert!(!store.damage().is_waiting, "compactions run again");
-        heal(&store, newest);
-        check_healed(&store, newest);
+        assert!(!store.corruption_stats().needs_salvage, "compactions run again");
+        repair(&store, newest);
+        check_repaired(&store, newest);
     }
 }
 
 #[test]
-fn what_is_written_while_a_copy_is_made_is_in_it() {
+fn writes_during_salvage_are_preserved() {
     let dir = tempfile::tempdir().unwrap();
-    let store = filled(dir.path(), Place::LastLevel);
+    let store = populated_store(dir.path(), Level::LastLevel);
     let table = tables(dir.path()).remove(0);
     flip(&table, table.metadata().unwrap().len() / 2);
-    let is_mended = AtomicBool::new(false);
+    let is_salvaged = AtomicBool::new(false);
     let last = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut round = 1;
-            while !is_mended.load(Ordering::Acquire) {
+            while !is_salvaged.load(Ordering::Acquire) {
                 round += 1;
                 put(&store, 0..KEYS, round);
             }
             round
         });
         for _ in 0..3 {
-            store.mend(true).unwrap();
+            store.salvage(true).unwrap();
         }
-        is_mended.store(true, Ordering::Release);
+        is_salvaged.store(true, Ordering::Release);
         writer.join().unwrap()
     });
     assert!(last > 2, "no write overlapped the salvage");
     store.clear_marks(&store.marked_slots().unwrap()).unwrap();
-    check_healed(&store, |_| last);
+    check_repaired(&store, |_| last);
     drop(store);
-    check_healed(&open(dir.path()), |_| last);
+    check_repaired(&open(dir.path()), |_| last);
 }
 
 /// Half of the rows are overwritten, in a file that is then lost entirely.
 #[test]
-fn a_node_alone_keeps_what_other_files_have() {
+fn salvage_without_replicas_keeps_older_rows_from_intact_files() {
     for has_replicas in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let store = filled(dir.path(), Place::LastLevel);
+        let store = populated_store(dir.path(), Level::LastLevel);
         let deep = tables(dir.path()).remove(0);
         put(&store, 0..KEYS / 2, 2);
         drop(store);
         let store = open(dir.path());
-        let flat = tables(dir.path()).into_iter().find(|table| has_rows(table) && *table != deep).unwrap();
-        destroy(&flat);
+        let level0_table =
+            tables(dir.path()).into_iter().find(|table| has_rows(table) && *table != deep).unwrap();
+        destroy(&level0_table);
         // Bloom filters exclude the other keys from that file, except for a few false positives.
         assert!((KEYS / 2..KEYS * 6 / 10).contains(&(failed(&read_all(&store)).len() as u64)));
-        let lost = store.mend(has_replicas).unwrap();
+        let lost = store.salvage(has_replicas).unwrap();
         assert!(lost.len() > 10_000);
         let after = read_all(&store);
         if has_replicas {
-            assert!(failed(&after).len() as u64 > KEYS * 9 / 10, "the surviving rows may be stale, so their reads must fail");
+            assert!(
+                failed(&after).len() as u64 > KEYS * 9 / 10,
+                "the surviving rows may be stale, so their reads must fail"
+            );
         } else {
             assert!(after.values().all(|found| *found == Ok(Some(1))));
         }
-        heal(&store, |_| 2);
-        check_healed(&store, |_| 2);
+        repair(&store, |_| 2);
+        check_repaired(&store, |_| 2);
     }
 }
 
 /// Data derived from rows is rebuilt. Metadata records and hints cannot be recovered, so the operation that
 /// hits the corruption fails with the file's name, and the file is kept.
 #[test]
-fn damage_beside_the_rows_is_mended_or_told_by_the_name_of_its_file() {
+fn corruption_in_other_column_families_is_salvaged_or_reported_with_the_file_name() {
     let dir = tempfile::tempdir().unwrap();
     let expiry = UnixMillis(1 << 40);
     {
-        let store = filled(dir.path(), Place::LastLevel);
+        let store = populated_store(dir.path(), Level::LastLevel);
         for number in 0..2_000 {
             let (key, value) = (key(number), value(number, 2));
             commit(&store, &[Row { expiry: Some(expiry), ..set(&key, 2, &value) }]);
@@ -302,43 +315,43 @@ fn damage_beside_the_rows_is_mended_or_told_by_the_name_of_its_file() {
     }
     drop(open(dir.path()));
     let newest = |number| if number < 2_000 { 2 } else { 1 };
-    let (mut mended, mut refused) = (0, 0);
+    let (mut salvaged, mut rejected) = (0, 0);
     for table in tables(dir.path()) {
-        let copy = copied(dir.path());
-        let damaged = copy.path().join(table.file_name().unwrap());
-        flip(&damaged, damaged.metadata().unwrap().len() / 3);
-        let path = damaged.display().to_string();
+        let copy = copy_dir(dir.path());
+        let corrupted = copy.path().join(table.file_name().unwrap());
+        flip(&corrupted, corrupted.metadata().unwrap().len() / 3);
+        let path = corrupted.display().to_string();
         let result = try_open(copy.path()).and_then(|store| {
-            let is_of_rows = !failed(&read_all(&store)).is_empty();
-            let _ = (store.expired(expiry, 10_000), store.tree_sums(&[PrefixRange::ALL]));
-            if is_of_rows || !store.damage().is_waiting {
+            let affects_rows = !failed(&read_all(&store)).is_empty();
+            let _ = (store.expired(expiry, 10_000), store.range_digests(&[PrefixRange::ALL]));
+            if affects_rows || !store.corruption_stats().needs_salvage {
                 return Ok(());
             }
-            let lost = store.mend(true)?;
+            let lost = store.salvage(true)?;
             assert!(lost.is_empty());
             assert_eq!(store.expired(expiry, 10_000).unwrap().len(), 2_000);
-            check_healed(&store, newest);
-            mended += 1;
+            check_repaired(&store, newest);
+            salvaged += 1;
             Ok(())
         });
         if let Err(error) = result {
-            assert!(error.to_string().contains(&path) && damaged.exists(), "{error}");
-            refused += 1;
+            assert!(error.to_string().contains(&path) && corrupted.exists(), "{error}");
+            rejected += 1;
         }
     }
-    assert!(mended > 0 && refused > 0, "{mended} {refused}");
+    assert!(salvaged > 0 && rejected > 0, "{salvaged} {rejected}");
 }
 
 /// A file holds deletions of rows in lower levels. Losing the file must not resurrect those rows.
 #[test]
-fn deleted_rows_do_not_come_back_with_the_file_that_deleted_them() {
+fn losing_a_file_of_deletions_does_not_resurrect_rows() {
     let dir = tempfile::tempdir().unwrap();
-    let store = filled(dir.path(), Place::LastLevel);
+    let store = populated_store(dir.path(), Level::LastLevel);
     let before = tables(dir.path());
     for number in (0..KEYS).step_by(3) {
         let name = key(number);
         let name = KeyRef::new(0, &name);
-        assert!(store.forget(name, &store.read(name).unwrap()).unwrap());
+        assert!(store.delete_fallback_rows(name, &store.read(name).unwrap()).unwrap());
     }
     put(&store, (0..KEYS).filter(|number| number % 3 == 1), 2);
     drop(store);
@@ -346,7 +359,7 @@ fn deleted_rows_do_not_come_back_with_the_file_that_deleted_them() {
     let table = tables(dir.path()).into_iter().find(|table| !before.contains(table)).unwrap();
     flip(&table, table.metadata().unwrap().len() / 3);
     assert!(!failed(&read_all(&store)).is_empty());
-    store.mend(true).unwrap();
+    store.salvage(true).unwrap();
     let after = read_all(&store);
     assert!((1..400).contains(&failed(&after).len()));
     for (number, found) in after {
@@ -364,7 +377,7 @@ proptest! {
     /// With rows in several files and levels and arbitrary bit flips, every read returns the newest row or an
     /// error. Salvage keeps everything that was readable, and repair restores the rest.
     #[test]
-    fn nothing_readable_is_lost_and_nothing_old_is_read(
+    fn salvage_loses_no_readable_row_and_reads_are_never_stale(
         rounds in prop::collection::vec((0..3u8, 0..KEYS, 1..KEYS), 2..5),
         flips in prop::collection::vec((any::<prop::sample::Index>(), 0.0..1.0f64), 1..4),
         is_compacted in any::<bool>(),
@@ -373,11 +386,11 @@ proptest! {
         let mut newest = vec![1; KEYS as usize];
         let mut store = open(dir.path());
         put(&store, 0..KEYS, 1);
-        for (round, (what, first, count)) in (2..).zip(rounds) {
+        for (round, (action, first, count)) in (2..).zip(rounds) {
             let numbers = (first..first + count).map(|number| number % KEYS);
             numbers.clone().for_each(|number| newest[number as usize] = round);
             put(&store, numbers, round);
-            match what {
+            match action {
                 0 => store.compact().unwrap(),
                 1 => {
                     drop(store);
@@ -399,26 +412,26 @@ proptest! {
             let _ = store.compact();
         }
         let before = read_all(&store);
-        prop_assert!(failed(&before).is_empty() || store.damage().is_waiting);
-        store.mend(true).unwrap();
+        prop_assert!(failed(&before).is_empty() || store.corruption_stats().needs_salvage);
+        store.salvage(true).unwrap();
         let after = read_all(&store);
         for (number, found) in before.iter().chain(&after) {
             prop_assert!(found.is_err() || *found == Ok(Some(newest(*number))), "{}: {:?}", number, found);
         }
-        heal(&store, newest);
-        check_healed(&store, newest);
+        repair(&store, newest);
+        check_repaired(&store, newest);
     }
 }
 
 #[test]
-fn a_wrong_length_in_the_manifest_is_damage_and_a_torn_end_is_none() {
+fn a_wrong_manifest_record_length_is_corruption_but_a_torn_tail_is_not() {
     let dir = TempDir::new().unwrap();
-    drop(filled(dir.path(), Place::LastLevel));
+    drop(populated_store(dir.path(), Level::LastLevel));
     let path = dir.path().join(std::fs::read_to_string(dir.path().join("CURRENT")).unwrap().trim());
     let (manifest, mut at) = (std::fs::read(&path).unwrap(), 0);
     while at < manifest.len() {
         flip(&path, at as u64 + 5);
-        assert!(matches!(try_open(dir.path()), Err(StorageError::Damaged { .. })), "the record at {at}");
+        assert!(matches!(try_open(dir.path()), Err(StorageError::Corrupt { .. })), "the record at {at}");
         flip(&path, at as u64 + 5);
         at += 7 + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
     }

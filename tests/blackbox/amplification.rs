@@ -5,7 +5,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use gyre_rdb::{Consumer, Group, Pending, Stream, Value};
+use gyre_rdb::{ConsumerGroup, PendingEntry, StreamConsumer, StreamValue, Value};
 
 use crate::support::client::encode;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
@@ -49,7 +49,7 @@ fn eval(client: &mut Client, script: &str) -> Reply {
 }
 
 #[test]
-fn no_command_creates_a_key_with_too_long_a_name_or_loses_data_trying() {
+fn an_overlong_key_name_is_rejected_without_side_effects() {
     let cluster = Cluster::start(3);
     let (string, collection) = ("s".repeat((64 << 10) + 1), "c".repeat(1025));
     for mut client in cluster.clients() {
@@ -86,7 +86,7 @@ fn no_command_creates_a_key_with_too_long_a_name_or_loses_data_trying() {
 }
 
 #[test]
-fn one_write_repeats_a_long_name_only_so_often() {
+fn key_name_length_times_element_count_is_limited_per_write() {
     let cluster = Cluster::start(1);
     let (mut client, key) = (cluster.client(0), "k".repeat(1024));
     assert_fails(&client.run(&format!("SADD {key}{}", numbers(0..80_000))), KEY_REPEATED);
@@ -100,13 +100,13 @@ fn one_write_repeats_a_long_name_only_so_often() {
 fn a_replica_catches_up_on_more_elements_than_one_write_may_have() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     let (mut client, key) = (cluster.client(0), "k".repeat(1024));
     for half in [0..36_000, 36_000..72_000] {
         assert_eq!(client.run(&format!("SADD {key}{}", numbers(half))), count(36_000));
     }
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let mut client = cluster.client(2);
     assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
     eventually_equals("all replicas have the set", &count(72_000), || client.run(&format!("SCARD {key}")));
@@ -205,11 +205,12 @@ fn restore_rejects_payloads_that_expand_without_bound() {
     for (name_bytes, entries, error) in
         [(500_000, 10_000, "ERR group or consumer name"), (1_000, 100_000, "ERR consumer name length")]
     {
-        let consumers = vec![Consumer { name: vec![b'c'; name_bytes], seen_ms: 0, active_ms: None }];
+        let consumers = vec![StreamConsumer { name: vec![b'c'; name_bytes], seen_ms: 0, active_ms: None }];
         let pending =
-            (1..=entries).map(|id| Pending { id, consumer: 0, delivered_ms: 0, count: 1 }).collect();
-        let groups = vec![Group { name: b"g".to_vec(), last_id: 0, read: None, consumers, pending }];
-        let dump = gyre_rdb::dump(&Value::Stream(Stream { groups, ..Stream::default() }));
+            (1..=entries).map(|id| PendingEntry { id, consumer: 0, delivered_ms: 0, count: 1 }).collect();
+        let groups =
+            vec![ConsumerGroup { name: b"g".to_vec(), last_id: 0, entries_read: None, consumers, pending }];
+        let dump = gyre_rdb::dump(&Value::Stream(StreamValue { groups, ..StreamValue::default() }));
         assert_fails(&cluster.client(0).call(&[b"RESTORE", b"s", b"0", &dump]), error);
     }
     // Each element takes one byte of the payload, and hundreds while it is written.
@@ -303,7 +304,7 @@ fn many_clients_that_read_one_large_value_share_the_budget() {
     let (dir, http_port) = (tempfile::tempdir().unwrap(), ports::free());
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--http-port", &http_port.to_string()]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     let value = vec![b'x'; 3 * MIB];
     assert_eq!(client.call(&[b"HSET", b"hash", b"f", &value]), count(1));
     assert_eq!(client.call(&[b"SET", b"string", &value]), Reply::ok());
@@ -328,11 +329,11 @@ fn bitfield_on_too_many_chunks_is_rejected() {
 }
 
 #[test]
-fn a_long_transaction_does_not_keep_other_clients_waiting() {
+fn a_long_transaction_does_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--workers", "1"]);
-    let (mut busy, mut other) = (node.client_soon(), node.client());
+    let (mut busy, mut other) = (node.client_when_ready(), node.client());
     busy.run(&format!("SADD set{}", numbers(0..20_000)));
     let slow = std::iter::repeat_n("SINTERCARD 2 set set".to_string(), 200);
     let (first, last) = ("CLIENT SETNAME running".to_string(), "CLIENT SETNAME done".to_string());
@@ -371,7 +372,7 @@ fn hold_key(node: &Node) -> Client {
 }
 
 #[test]
-fn clients_that_vanish_count_toward_maxclients_until_their_commands_end() {
+fn disconnected_clients_count_toward_maxclients_until_their_commands_end() {
     let cluster = Cluster::start(1);
     let (node, mut admin) = (&cluster.nodes[0], cluster.nodes[0].client());
     assert_eq!(admin.run("CONFIG SET maxclients 20"), Reply::ok());

@@ -71,12 +71,12 @@ fn without_a_cluster_secret_peers_must_know_requirepass() {
     let mut nodes = ["first", "stranger", "second"].map(|name| Node::new(dir.path(), name));
     let seed = seeds(&nodes[..1]);
     nodes[0].start(&["--requirepass", "p"]);
-    nodes[0].client_soon();
+    nodes[0].client_when_ready();
     nodes[1].start(&["--seeds", &seed]);
     nodes[1].wait_for_log("the peer does not know our cluster secret");
     assert!(nodes[1].client_before_ready().run("GET k").error().starts_with("UNAVAILABLE"));
     nodes[2].start(&["--seeds", &seed, "--requirepass", "p"]);
-    assert_eq!(nodes[2].client_soon().run("GET k").error(), NOAUTH);
+    assert_eq!(nodes[2].client_when_ready().run("GET k").error(), NOAUTH);
 }
 
 /// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address to dial.
@@ -85,11 +85,12 @@ fn relay_as_other_user(port: u16) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
-        let (near, far) = (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", port)).unwrap());
-        std::os::unix::fs::fchown(&far, Some(OTHER_UID), None).unwrap();
+        let (accepted, upstream) =
+            (listener.accept().unwrap().0, TcpStream::connect(("127.0.0.1", port)).unwrap());
+        std::os::unix::fs::fchown(&upstream, Some(OTHER_UID), None).unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(|| io::copy(&mut &near, &mut &far));
-            let _ = io::copy(&mut &far, &mut &near);
+            scope.spawn(|| io::copy(&mut &accepted, &mut &upstream));
+            let _ = io::copy(&mut &upstream, &mut &accepted);
         });
     });
     address
@@ -109,8 +110,8 @@ fn without_any_secret_a_peer_of_another_unix_user_is_rejected() {
     new.start(&["--seeds", &format!("127.0.0.1:{}", ports::free())]);
     new.client_before_ready();
     for (index, node) in [&cluster.nodes[0], &new].into_iter().enumerate() {
-        let mut stranger = Node::new(dir.path(), &format!("stranger{index}"));
-        stranger.start(&["--seeds", &relay_as_other_user(node.peer_port)]);
+        let mut outsider = Node::new(dir.path(), &format!("stranger{index}"));
+        outsider.start(&["--seeds", &relay_as_other_user(node.peer_port)]);
         node.wait_for_log("runs as another Unix user");
     }
 }
@@ -123,7 +124,9 @@ fn a_user_that_is_created_again_does_not_inherit_connections() {
     let mut old = cluster.clients();
     old.iter_mut().for_each(|client| assert_eq!(client.run("AUTH app one"), Reply::ok()));
     assert_eq!(admin.run("ACL SETUSER app reset on >one ~* &* +@all"), Reply::ok());
-    old.iter_mut().for_each(|client| assert_eq!(client.run("GET k"), Reply::Null, "reset must not disconnect the user"));
+    old.iter_mut().for_each(|client| {
+        assert_eq!(client.run("GET k"), Reply::Null, "reset must not disconnect the user");
+    });
     admin.run("MULTI");
     admin.run("ACL DELUSER app");
     admin.run("ACL SETUSER app on >two ~* &* +@all");
@@ -138,7 +141,7 @@ fn an_acl_change_in_a_transaction_needs_a_majority() {
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p +ping");
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
-    cluster.wait_noticed(&[1, 2]);
+    cluster.wait_until_marked_down(&[1, 2]);
     assert_eq!(admin.run("CONSISTENCY ONE"), Reply::ok());
     eventually_equals("a write at ONE succeeds", &Reply::ok(), || admin.run("SET k v"));
     for change in ["ACL DELUSER app", "ACL SETUSER other on nopass +@all"] {

@@ -15,9 +15,9 @@ const KEYS: usize = 1_500;
 const FUNCTION: &[u8] = b"#!lua name=library\nredis.register_function('answer', function() return 42 end)";
 
 /// Runs `gyre ARGS DIR`. Returns its output, as an error if it fails.
-fn gyre(cluster: &Cluster, words: &str, dir: &Path) -> Result<String, String> {
-    let words: Vec<&str> = words.split(' ').chain(dir.to_str()).collect();
-    let output = cluster.nodes[0].operate(&words);
+fn gyre(cluster: &Cluster, args: &str, dir: &Path) -> Result<String, String> {
+    let args: Vec<&str> = args.split(' ').chain(dir.to_str()).collect();
+    let output = cluster.nodes[0].run_cli(&args);
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(text) } else { Err(text) }
 }
@@ -28,9 +28,9 @@ fn back_up(cluster: &Cluster, dir: &Path) -> PathBuf {
 }
 
 #[track_caller]
-fn assert_refused(result: Result<String, String>, why: &str) {
+fn assert_rejected(result: Result<String, String>, reason: &str) {
     let error = result.unwrap_err();
-    assert!(error.contains(why), "{error}");
+    assert!(error.contains(reason), "{error}");
 }
 
 /// Runs semicolon-separated commands and returns their replies. Panics if a command fails.
@@ -41,14 +41,14 @@ fn run(client: &mut Client, lines: &str) -> Vec<Reply> {
     replies
 }
 
-fn numbered(count: usize, word: impl Fn(usize) -> String, between: &str) -> String {
-    (0..count).map(word).collect::<Vec<_>>().join(between)
+fn numbered(count: usize, format_item: impl Fn(usize) -> String, separator: &str) -> String {
+    (0..count).map(format_item).collect::<Vec<_>>().join(separator)
 }
 
 /// Lists the SST files in a backup.
-fn tables(dir: &Path) -> Vec<PathBuf> {
+fn sst_files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let files = paths.flat_map(|path| if path.is_dir() { tables(&path) } else { vec![path] });
+    let files = paths.flat_map(|path| if path.is_dir() { sst_files(&path) } else { vec![path] });
     files.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect()
 }
 
@@ -85,7 +85,7 @@ fn contents(client: &mut Client) -> Vec<Reply> {
 }
 
 #[test]
-fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
+fn a_backup_survives_the_loss_of_all_nodes_and_restores_into_a_cluster_of_another_size() {
     let (old, dir) = (Cluster::start(4), tempfile::tempdir().unwrap());
     let mut client = old.client(1);
     fill(&mut client);
@@ -109,7 +109,7 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
     });
     drop(old);
     let largest =
-        tables(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
+        sst_files(&first).into_iter().map(|path| fs::metadata(path).unwrap()).max_by_key(|file| file.len());
     assert_eq!(largest.unwrap().nlink(), 2, "the second backup must hard-link the unchanged file");
     fs::remove_dir_all(first).unwrap();
 
@@ -117,7 +117,8 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
     let mut client = new.client(1);
     for had_keys in [false, true] {
         assert_eq!(gyre(&new, "restore", dir.path()).unwrap().contains("deletes nothing"), had_keys);
-        let differs = contents(&mut client).iter().zip(&expected).position(|(is, was)| is != was);
+        let differs =
+            contents(&mut client).iter().zip(&expected).position(|(actual, wanted)| actual != wanted);
         assert_eq!(differs, None);
     }
     assert!(client.run("INCR busy").integer() > acknowledged);
@@ -128,7 +129,7 @@ fn a_backup_outlives_all_nodes_and_fills_a_cluster_of_another_size() {
 }
 
 #[test]
-fn what_was_deleted_or_changed_since_stays_so() {
+fn a_restore_does_not_undo_later_deletions_or_updates() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     let mut client = cluster.client(0);
     fill(&mut client);
@@ -141,37 +142,42 @@ fn what_was_deleted_or_changed_since_stays_so() {
     );
     let expected = contents(&mut client);
     assert!(gyre(&cluster, "restore", dir.path()).unwrap().contains("flushed after the backup"));
-    assert_eq!(contents(&mut client).iter().zip(&expected).position(|(is, was)| is != was), None);
+    assert_eq!(
+        contents(&mut client).iter().zip(&expected).position(|(actual, wanted)| actual != wanted),
+        None
+    );
     assert_eq!(run(&mut client, "ACL LOAD; ACL USERS")[1], Reply::Array(vec![Reply::bulk("default")]));
 }
 
 #[test]
-fn a_backup_older_than_the_records_of_deletions_is_only_for_an_empty_cluster() {
+fn a_backup_older_than_the_tombstone_grace_period_requires_an_empty_cluster() {
     let (old, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     run(&mut old.client(0), "SET key 1");
     back_up(&old, dir.path());
     run(&mut old.client(0), "DEL key; CONFIG SET tombstone-grace 10");
-    let error = eventually("the backup is rejected for its age", || gyre(&old, "restore", dir.path()).err().ok_or(()));
+    let error = eventually("the backup is rejected for its age", || {
+        gyre(&old, "restore", dir.path()).err().ok_or(())
+    });
     assert!(error.contains("too old"), "{error}");
     assert_eq!(old.client(0).run("EXISTS key"), Reply::Integer(0));
     let new = Cluster::start_with(1, &["--tombstone-grace", "10"]);
     gyre(&new, "restore", dir.path()).unwrap();
     assert_eq!(new.client(0).run("GET key"), Reply::bulk("1"));
-    assert_refused(gyre(&new, "restore", dir.path()), "too old");
+    assert_rejected(gyre(&new, "restore", dir.path()), "too old");
     gyre(&new, "restore --allow-resurrection", dir.path()).unwrap();
 }
 
 #[test]
-fn one_replica_may_be_missing_and_a_cluster_in_use_gets_what_it_lacks() {
+fn a_backup_tolerates_one_down_replica_and_merges_into_a_cluster_in_use() {
     let (mut old, dir) = (Cluster::start(3), tempfile::tempdir().unwrap());
     run(&mut old.client(0), "MSET lost 1 deleted 1 changed 1; INCRBY counter 5; SADD set a");
     old.nodes[2].kill();
-    old.wait_noticed(&[2]);
+    old.wait_until_marked_down(&[2]);
     assert!(gyre(&old, "backup", dir.path()).unwrap().contains("is down"));
-    assert_refused(gyre(&old, "restore", dir.path()), "all nodes must be up");
+    assert_rejected(gyre(&old, "restore", dir.path()), "all nodes must be up");
     old.nodes[1].kill();
-    old.wait_noticed(&[1, 2]);
-    assert_refused(gyre(&old, "backup", dir.path()), "too few replicas");
+    old.wait_until_marked_down(&[1, 2]);
+    assert_rejected(gyre(&old, "backup", dir.path()), "too few replicas");
 
     let new = Cluster::start(1);
     let mut client = new.client(0);
@@ -182,7 +188,7 @@ fn one_replica_may_be_missing_and_a_cluster_in_use_gets_what_it_lacks() {
 }
 
 #[test]
-fn keys_that_have_lost_all_replicas_come_back_into_their_own_cluster() {
+fn keys_that_lost_all_replicas_can_be_restored_into_the_same_cluster() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "2"]);
     let (dir, mut client) = (tempfile::tempdir().unwrap(), cluster.client(0));
     run(&mut client, &numbered(100, |n| format!("SET key:{n} {n}"), ";"));
@@ -193,7 +199,7 @@ fn keys_that_have_lost_all_replicas_come_back_into_their_own_cluster() {
         node.lose_disk();
         node.start(&["--seeds", &seeds, "--node-id", id, "--replication-factor", "2"]);
     }
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let exists = format!("EXISTS {}", numbered(100, |n| format!("key:{n}"), " "));
     eventually_equals("some keys are lost", &true, || matches!(client.run(&exists), Reply::Integer(..100)));
     gyre(&cluster, "restore", dir.path()).unwrap();
@@ -201,27 +207,27 @@ fn keys_that_have_lost_all_replicas_come_back_into_their_own_cluster() {
 }
 
 #[test]
-fn damage_in_a_backup_is_found() {
+fn corruption_in_a_backup_is_detected() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
-    assert_refused(gyre(&cluster, "restore", dir.path()), "no backup");
+    assert_rejected(gyre(&cluster, "restore", dir.path()), "no backup");
     fill(&mut cluster.client(0));
-    let all = tables(&back_up(&cluster, dir.path()));
+    let all = sst_files(&back_up(&cluster, dir.path()));
     let table = all.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
     let mut bytes = fs::read(table).unwrap();
     bytes[100] ^= 1;
     fs::write(table, &bytes).unwrap();
-    assert_refused(gyre(&cluster, "restore", dir.path()), "corrupt");
-    assert_refused(gyre(&cluster, "backup", dir.path()), "corrupt");
+    assert_rejected(gyre(&cluster, "restore", dir.path()), "corrupt");
+    assert_rejected(gyre(&cluster, "backup", dir.path()), "corrupt");
     assert!(!dir.path().join(".part").exists());
     fs::write(table, &bytes[..100]).unwrap();
-    assert_refused(gyre(&cluster, "restore", dir.path()), "file size does not match");
+    assert_rejected(gyre(&cluster, "restore", dir.path()), "file size does not match");
 }
 
 #[test]
-fn damage_that_looks_like_the_end_of_a_log_is_found() {
+fn corruption_that_resembles_a_truncated_log_is_detected() {
     let (cluster, dir) = (Cluster::start(1), tempfile::tempdir().unwrap());
     run(&mut cluster.client(0), "SET key value");
-    let table = tables(&back_up(&cluster, dir.path())).remove(0);
+    let table = sst_files(&back_up(&cluster, dir.path())).remove(0);
     let log = table.with_file_name(fs::read_to_string(table.with_file_name("CURRENT")).unwrap().trim());
     let mut bytes = fs::read(&log).unwrap();
     // A log record's header is a 4-byte checksum, a 2-byte length and a type. Make the last record extend
@@ -233,16 +239,16 @@ fn damage_that_looks_like_the_end_of_a_log_is_found() {
     let last = std::iter::successors(Some(0), next).last().unwrap();
     bytes[last + 5] ^= 0x20;
     fs::write(&log, bytes).unwrap();
-    assert_refused(gyre(&cluster, "restore", dir.path()), "the checksum does not match");
+    assert_rejected(gyre(&cluster, "restore", dir.path()), "the checksum does not match");
 }
 
 #[test]
-fn a_url_is_not_taken_for_a_directory() {
-    assert_refused(gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
+fn a_url_is_rejected_as_a_backup_directory() {
+    assert_rejected(gyre(&Cluster::start(1), "backup", Path::new("s3://bucket")), "not a URL");
 }
 
 #[test]
-fn a_client_reaches_only_its_own_checkpoint_and_leaves_none() {
+fn a_checkpoint_is_private_to_its_connection_and_is_deleted_with_it() {
     let mut cluster = Cluster::start(1);
     let checkpoints = cluster.nodes[0].store_dir().with_file_name("checkpoints");
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
@@ -252,12 +258,14 @@ fn a_client_reaches_only_its_own_checkpoint_and_leaves_none() {
         assert_eq!(client.run(&format!("GYRE BACKUP {name} 0")).error(), "ERR invalid checkpoint file name");
     }
     assert_ne!(other.run("GYRE BACKUP CURRENT 0").error(), "");
-    let future = Record::of_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
-    for (rows, why) in [(future.encoded(), "future"), (b"", "Bad data"), (b"\xff", "Bad data")] {
-        assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(why), "{why}");
+    let future = Record::from_register(Version { hlc: Hlc(u64::MAX), node: 1 }, None, Some(b"v"));
+    for (rows, reason) in [(future.encoded(), "future"), (b"", "Bad data"), (b"\xff", "Bad data")] {
+        assert!(client.call(&[b"GYRE", b"RESTORE", b"k", b"0", rows]).error().contains(reason), "{reason}");
     }
     drop(client);
-    eventually_equals("the checkpoint is deleted with its connection", &0, || fs::read_dir(&checkpoints).unwrap().count());
+    eventually_equals("the checkpoint is deleted with its connection", &0, || {
+        fs::read_dir(&checkpoints).unwrap().count()
+    });
     run(&mut other, "GYRE BACKUP; ACL SETUSER app on nopass ~u* +@all");
     run(&mut other, "ACL SETUSER backup on >secret %R~* +gyre|status +gyre|ring +gyre|backup");
     gyre(&cluster, "backup --user backup --password secret", tempfile::tempdir().unwrap().path()).unwrap();
@@ -266,6 +274,6 @@ fn a_client_reaches_only_its_own_checkpoint_and_leaves_none() {
     assert!(other.run("GYRE RESTORE users 254 rows").error().contains("with all permissions"));
     cluster.nodes[0].kill();
     cluster.nodes[0].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     assert!(!checkpoints.exists());
 }

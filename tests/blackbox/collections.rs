@@ -11,7 +11,7 @@ fn texts(reply: Reply) -> Vec<String> {
 }
 
 #[test]
-fn a_collection_is_one_on_all_nodes_and_after_a_restart() {
+fn a_collection_is_identical_on_all_nodes_and_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     for (number, client) in (0_i64..).zip(&mut clients) {
@@ -32,7 +32,7 @@ fn a_collection_is_one_on_all_nodes_and_after_a_restart() {
         clients[0].run("GET hash").error(),
         "WRONGTYPE Operation against a key holding the wrong kind of value"
     );
-    let look = |client: &mut Client| {
+    let check = |client: &mut Client| {
         let fields: BTreeSet<String> = texts(client.run("HKEYS hash")).into_iter().collect();
         assert_eq!(fields, ["f0", "f2", "shared"].map(String::from).into());
         assert_eq!(client.run("HGET hash shared"), Reply::bulk("2"));
@@ -42,19 +42,19 @@ fn a_collection_is_one_on_all_nodes_and_after_a_restart() {
         assert!(client.run("TTL set").integer() > 99_000);
         assert_eq!(client.run("DBSIZE"), Reply::Integer(4));
     };
-    clients.iter_mut().for_each(look);
+    clients.iter_mut().for_each(check);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.restart());
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     for client in &mut cluster.clients() {
         eventually_equals("the list is readable again", &Reply::Integer(3), || client.run("LLEN list"));
-        look(client);
+        check(client);
     }
 }
 
 /// One of the four nodes is not a replica of the key, so the primary serves its reads.
 #[test]
-fn a_large_collection_is_read_through_nodes_that_have_no_copy() {
+fn a_large_collection_can_be_read_through_a_non_replica() {
     const FIELDS: usize = 5_000;
     let cluster = Cluster::start(4);
     let mut clients = cluster.clients();
@@ -86,7 +86,7 @@ fn a_large_collection_is_read_through_nodes_that_have_no_copy() {
 
 /// Large writes are committed by a background thread that may block on disk I/O.
 #[test]
-fn large_changes_of_a_collection_keep_it_one() {
+fn large_writes_to_a_collection_keep_its_replicas_identical() {
     const NUMBER: usize = 10_000;
     let mut cluster = Cluster::start(3);
     let [one, two, _] = &mut cluster.clients()[..] else { panic!("expected three nodes") };
@@ -98,22 +98,24 @@ fn large_changes_of_a_collection_keep_it_one() {
     two.run("RENAME list feed");
     one.run("LTRIM feed 0 99");
     assert_eq!(one.run(&format!("SADD set {}", members.join(" "))).integer(), 10_000);
-    let look = |client: &mut Client| {
+    let check = |client: &mut Client| {
         assert_eq!(client.run("HGET hash long"), Reply::bulk(&long));
         assert_eq!(client.run("HLEN hash"), Reply::Integer(2));
         assert_eq!(client.run("LLEN feed"), Reply::Integer(100));
         assert_eq!(client.run("SCARD set"), Reply::Integer(10_000));
     };
-    cluster.clients().iter_mut().for_each(look);
+    cluster.clients().iter_mut().for_each(check);
     cluster.nodes[2].kill();
     two.run(&format!("HSET hash long {long} other {long}"));
     two.run("HDEL hash other");
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     cluster.nodes[1].kill();
     let mut last = cluster.client(2);
-    eventually_equals("the restarted node returns the missed writes", &Reply::Integer(2), || last.run("HLEN hash"));
-    look(&mut last);
+    eventually_equals("the restarted node returns the missed writes", &Reply::Integer(2), || {
+        last.run("HLEN hash")
+    });
+    check(&mut last);
 }
 
 #[test]
@@ -143,28 +145,30 @@ fn each_element_is_popped_once_through_all_nodes() {
 }
 
 #[test]
-fn members_are_drawn_anew_each_time() {
+fn srandmember_samples_independently_on_each_call() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     let members: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
     client.run(&format!("SADD set {}", members.join(" ")));
-    let drawn = client.pipeline(&vec!["SRANDMEMBER set".to_string(); 100]);
-    let drawn: BTreeSet<String> = drawn.into_iter().map(Reply::text).collect();
-    assert!(drawn.len() > 50, "{drawn:?}");
+    let sampled = client.pipeline(&vec!["SRANDMEMBER set".to_string(); 100]);
+    let sampled: BTreeSet<String> = sampled.into_iter().map(Reply::text).collect();
+    assert!(sampled.len() > 50, "{sampled:?}");
 }
 
 #[test]
-fn a_node_that_was_down_hears_of_each_element() {
+fn a_restarted_node_receives_every_element_that_it_missed() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.run("SADD set stays goes");
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     client.run("SREM set goes");
     client.run("SADD set comes");
     cluster.nodes[2].restart();
-    let mut restarted = cluster.nodes[2].client_soon();
-    eventually_equals("the restarted node serves requests", &Reply::ok(), || restarted.run("CONSISTENCY ONE"));
+    let mut restarted = cluster.nodes[2].client_when_ready();
+    eventually_equals("the restarted node serves requests", &Reply::ok(), || {
+        restarted.run("CONSISTENCY ONE")
+    });
     let members = |client: &mut Client| match client.run("SMEMBERS set") {
         members @ Reply::Array(_) => texts(members).into_iter().collect::<BTreeSet<String>>(),
         _ => BTreeSet::new(),
@@ -177,7 +181,7 @@ fn a_node_that_was_down_hears_of_each_element() {
 /// Commands on named elements do not wait for a large collection to be loaded into memory. All other commands
 /// do.
 #[test]
-fn a_large_collection_is_used_at_once_after_a_restart() {
+fn a_large_collection_is_usable_immediately_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     for first in (0..6_000).step_by(1_000) {
@@ -187,9 +191,11 @@ fn a_large_collection_is_used_at_once_after_a_restart() {
     client.run("EXPIRE board 100000");
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.restart());
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let [mut client, mut other] = [1, 2].map(|node| cluster.client(node));
-    eventually_equals("the restarted node serves requests", &Reply::bulk("5977"), || client.run("ZSCORE board member:5977"));
+    eventually_equals("the restarted node serves requests", &Reply::bulk("5977"), || {
+        client.run("ZSCORE board member:5977")
+    });
     for (command, number) in [
         ("ZADD board CH 1 member:5977 2 new", 2),
         ("ZREM board member:5 member:missing", 1),
@@ -211,13 +217,13 @@ fn a_large_collection_is_used_at_once_after_a_restart() {
 /// A read of an uncached large collection is retried after the connection has already selected another
 /// database.
 #[test]
-fn a_read_of_a_large_collection_that_is_not_at_hand_keeps_its_place_and_its_database() {
+fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database() {
     let mut cluster = Cluster::start(1);
     let members: Vec<String> = (0..6_000).map(|number| format!("member:{number}")).collect();
     assert_eq!(cluster.client(0).run(&format!("SADD set {}", members.join(" "))), Reply::Integer(6_000));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.restart());
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let mut client = cluster.client(0);
     client.send_raw(b"SISMEMBER set member:7\r\nSCARD set\r\nSELECT 1\r\nSCARD set\r\n").unwrap();
     let [member, count, _, other] = [(); 4].map(|()| client.receive().unwrap());
@@ -225,7 +231,7 @@ fn a_read_of_a_large_collection_that_is_not_at_hand_keeps_its_place_and_its_data
 }
 
 #[test]
-fn a_node_that_has_missed_how_a_large_set_was_emptied_neither_shows_it_nor_holds_up_changes() {
+fn a_stale_replica_of_an_emptied_large_set_neither_returns_it_nor_blocks_writes() {
     // Found by `channels_redis`: an RMW retried forever, because read repair cannot reconcile projections
     // that differ only in whether more elements follow. Hints and anti-entropy are disabled.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
@@ -235,16 +241,16 @@ fn a_node_that_has_missed_how_a_large_set_was_emptied_neither_shows_it_nor_holds
     client.run("CONSISTENCY ALL");
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SADD {key}{members}")).integer(), 2_000));
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     client.run("CONSISTENCY QUORUM");
     keys.clone().for_each(|key| assert_eq!(client.run(&format!("SREM {key}{members}")).integer(), 2_000));
     cluster.nodes[2].restart();
-    cluster.wait_formed();
-    let mut back = cluster.client(2);
+    cluster.wait_until_ready();
+    let mut restarted = cluster.client(2);
     for key in keys {
         if key % 2 == 0 {
-            assert_eq!(back.run(&format!("EXISTS {key}")), Reply::Integer(0), "{key}");
+            assert_eq!(restarted.run(&format!("EXISTS {key}")), Reply::Integer(0), "{key}");
         }
-        assert_eq!(back.run(&format!("SADD {key} new")), Reply::Integer(1), "{key}");
+        assert_eq!(restarted.run(&format!("SADD {key} new")), Reply::Integer(1), "{key}");
     }
 }

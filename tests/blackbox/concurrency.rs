@@ -7,18 +7,18 @@ use std::thread;
 use crate::support::{Client, Cluster, Reply};
 
 #[test]
-fn concurrent_increments_through_all_nodes_all_count_once() {
-    const EACH: usize = 150;
+fn concurrent_increments_through_all_nodes_are_each_applied_once() {
+    const PER_CLIENT: usize = 150;
     let cluster = Cluster::start(3);
     let replies: Vec<i64> = thread::scope(|scope| {
         let count = |client: &mut Client| -> Vec<i64> {
-            (0..EACH).map(|_| client.run("INCR hits").integer()).collect()
+            (0..PER_CLIENT).map(|_| client.run("INCR hits").integer()).collect()
         };
         let clients = cluster.clients().into_iter().chain(cluster.clients());
         let threads: Vec<_> = clients.map(|mut client| scope.spawn(move || count(&mut client))).collect();
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    let expected = 6 * EACH;
+    let expected = 6 * PER_CLIENT;
     for client in &mut cluster.clients() {
         assert_eq!(client.run("GET hits"), Reply::bulk(&expected.to_string()));
     }
@@ -29,7 +29,7 @@ fn concurrent_increments_through_all_nodes_all_count_once() {
 
 #[test]
 fn no_acknowledged_increment_is_lost_when_a_node_dies() {
-    const EACH: usize = 200;
+    const PER_CLIENT: usize = 200;
     let mut cluster = Cluster::start(3);
     let (acknowledged, indeterminate) = (AtomicI64::new(0), AtomicI64::new(0));
     let clients = [cluster.client(0), cluster.client(1), cluster.client(0), cluster.client(1)];
@@ -38,7 +38,7 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
         for mut client in clients {
             let (acknowledged, indeterminate) = (&acknowledged, &indeterminate);
             scope.spawn(move || {
-                for _ in 0..EACH {
+                for _ in 0..PER_CLIENT {
                     match client.run("INCRBY hits 3") {
                         Reply::Integer(_) => acknowledged.fetch_add(3, Ordering::Relaxed),
                         reply if reply.error().starts_with("TIMEOUT") => {
@@ -63,14 +63,14 @@ fn no_acknowledged_increment_is_lost_when_a_node_dies() {
         "{acknowledged} +{indeterminate}: {value}"
     );
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     for client in &mut cluster.clients() {
         assert_eq!(client.run("GET hits"), Reply::bulk(&value.to_string()));
     }
 }
 
 #[test]
-fn of_many_set_nx_one_wins() {
+fn exactly_one_concurrent_set_nx_succeeds() {
     const KEYS: usize = 40;
     let cluster = Cluster::start(3);
     let winners: Vec<Vec<usize>> = thread::scope(|scope| {
@@ -96,13 +96,13 @@ fn of_many_set_nx_one_wins() {
 }
 
 #[test]
-fn appends_from_all_nodes_are_all_there() {
-    const EACH: usize = 40;
+fn concurrent_appends_through_all_nodes_are_all_applied() {
+    const PER_CLIENT: usize = 40;
     let cluster = Cluster::start(3);
     thread::scope(|scope| {
         for (letter, mut client) in ["a", "b", "c"].into_iter().zip(cluster.clients()) {
             scope.spawn(move || {
-                for _ in 0..EACH {
+                for _ in 0..PER_CLIENT {
                     client.run(&format!("APPEND log {letter}")).integer();
                 }
             });
@@ -110,12 +110,12 @@ fn appends_from_all_nodes_are_all_there() {
     });
     let log = cluster.client(2).run("GET log").text();
     for letter in ["a", "b", "c"] {
-        assert_eq!(log.matches(letter).count(), EACH, "{log}");
+        assert_eq!(log.matches(letter).count(), PER_CLIENT, "{log}");
     }
 }
 
 #[test]
-fn a_pipeline_answers_in_order_with_each_key_in_order() {
+fn a_pipeline_preserves_reply_order_and_per_key_order() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(1);
     let mut lines = Vec::new();
@@ -155,7 +155,7 @@ fn a_pipeline_answers_in_order_with_each_key_in_order() {
 /// With five nodes, the coordinator of the later write is often not a replica of the key and has not seen the
 /// earlier write.
 #[test]
-fn a_write_replaces_what_was_acknowledged_before_it_through_any_node() {
+fn a_write_through_any_node_replaces_an_earlier_acknowledged_write() {
     let cluster = Cluster::start(5);
     let mut clients = cluster.clients();
     for round in 0..4_000 {

@@ -5,11 +5,11 @@ use std::thread;
 use crate::support::{Node, Reply, eventually_equals};
 
 /// Kills a node under load, restarts it, and checks every acknowledged write.
-fn survives_a_kill_in_mid_load(fsync: &str) {
+fn assert_survives_kill_under_load(fsync: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--appendfsync", fsync]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET ready v"));
     let mut clients: Vec<_> = (0..3).map(|_| node.client()).collect();
     let acknowledged: Vec<usize> = thread::scope(|scope| {
@@ -27,13 +27,15 @@ fn survives_a_kill_in_mid_load(fsync: &str) {
             })
             .collect();
         let mut watcher = client;
-        eventually_equals("the clients have written some keys", &true, || watcher.run("DBSIZE").integer() > 200);
+        eventually_equals("the clients have written some keys", &true, || {
+            watcher.run("DBSIZE").integer() > 200
+        });
         node.kill();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
     assert!(acknowledged.iter().sum::<usize>() > 100, "{acknowledged:?}");
     node.restart();
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the restarted node serves requests", &Reply::bulk("v"), || client.run("GET ready"));
     for (number, count) in acknowledged.into_iter().enumerate() {
         let lines: Vec<String> = (0..count).map(|key| format!("GET w{number}:{key}")).collect();
@@ -45,27 +47,27 @@ fn survives_a_kill_in_mid_load(fsync: &str) {
 
 #[test]
 fn a_killed_node_has_every_acknowledged_write_with_fsync_always() {
-    survives_a_kill_in_mid_load("always");
+    assert_survives_kill_under_load("always");
 }
 
 #[test]
 fn a_killed_process_has_every_acknowledged_write_with_fsync_everysec() {
-    survives_a_kill_in_mid_load("everysec");
+    assert_survives_kill_under_load("everysec");
 }
 
 #[test]
-fn sigterm_stops_in_order_and_the_data_is_there_at_the_next_start() {
+fn sigterm_shuts_down_gracefully_and_persists_all_data() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--appendfsync", "no"]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("INCRBY n 41"), Reply::Integer(41));
     let status = node.terminate();
     assert!(status.success(), "{status}");
     assert!(node.log().contains("stopped; all acknowledged writes are on disk"), "{}", node.log());
     node.restart();
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the restarted node serves requests", &Reply::bulk("v"), || client.run("GET k"));
     assert_eq!(client.run("INCR n"), Reply::Integer(42));
     assert_eq!(client.run("SET k w"), Reply::ok());

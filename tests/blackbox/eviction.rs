@@ -8,7 +8,7 @@ use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
 fn fill(client: &mut Client, keys: Range<usize>, command: impl Fn(usize, &str) -> String) {
     let value = "v".repeat(1_000);
     let lines: Vec<String> = keys.map(|key| command(key, &value)).collect();
-    for reply in lines.chunks(100).flat_map(|some| client.pipeline(some)) {
+    for reply in lines.chunks(100).flat_map(|chunk| client.pipeline(chunk)) {
         assert!(reply == Reply::ok() || reply == Reply::Integer(1), "{reply:?}");
     }
 }
@@ -29,7 +29,7 @@ fn set_everywhere(clients: &mut [Client], setting: &str) {
 }
 
 #[test]
-fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good() {
+fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     let mut cluster = Cluster::start_with(3, &["--max-data", "1gb", "--maxmemory-policy", "allkeys-lfu"]);
     let mut clients = cluster.clients();
     assert_eq!(clients[0].status("tombstone-grace-seconds"), "3600");
@@ -39,7 +39,7 @@ fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good()
     fill(&mut clients[0], 1_000..2_000, |key, value| format!("HSET k:{key} field {value}"));
     clients.pop();
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     // Read the oldest keys, on this node only. By the time its size accounting finishes, it has reported the
     // reads to the other node.
     clients[0].run("CONSISTENCY ONE");
@@ -53,35 +53,35 @@ fn keys_that_are_read_anywhere_stay_and_the_others_go_on_all_replicas_for_good()
     eventually_equals("enough keys are evicted", &true, || clients[1].run("DBSIZE").integer() < 500);
     set_everywhere(&mut clients, "max-data 0");
     cluster.nodes[2].restart();
-    cluster.wait_formed();
-    let mut returned = cluster.client(2);
-    returned.run("CONSISTENCY ALL");
-    let left = existing(&mut returned, 0..2_000);
-    assert!((150..500).contains(&left), "{left}");
+    cluster.wait_until_ready();
+    let mut restarted = cluster.client(2);
+    restarted.run("CONSISTENCY ALL");
+    let remaining = existing(&mut restarted, 0..2_000);
+    assert!((150..500).contains(&remaining), "{remaining}");
     eventually_equals("each evicted key is counted once", &2_000, || {
         let evicted: i64 = clients.iter_mut().map(|client| info(client, "stats", "evicted_keys")).sum();
-        evicted + existing(&mut returned, 0..2_000)
+        evicted + existing(&mut restarted, 0..2_000)
     });
-    assert_eq!(existing(&mut returned, 0..100), 100);
-    assert_eq!(returned.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
+    assert_eq!(existing(&mut restarted, 0..100), 100);
+    assert_eq!(restarted.run(&format!("EVALSHA {script} 0")), Reply::Integer(1));
 }
 
 #[test]
-fn where_no_key_may_go_writes_are_refused_until_some_are_deleted() {
+fn without_evictable_keys_writes_are_rejected_until_keys_are_deleted() {
     let cluster =
         Cluster::start_with(1, &["--maxmemory-policy", "volatile-lru", "--notify-keyspace-events", "Ee"]);
-    let (mut client, mut listener) = (cluster.client(0), cluster.client(0));
-    listener.run("SUBSCRIBE __keyevent@0__:evicted");
+    let (mut client, mut subscriber) = (cluster.client(0), cluster.client(0));
+    subscriber.run("SUBSCRIBE __keyevent@0__:evicted");
     fill(&mut client, 0..200, |key, value| format!("SET k:{key} {value}"));
     client.run("SET brief value EX 3600");
     assert!(client.run("CONFIG SET maxmemory 100kb").error().contains("max-data"));
     client.run("CONFIG SET max-data 100kb");
-    assert_eq!(listener.receive().unwrap().array()[2], Reply::bulk("brief"));
-    let refusal = eventually("the node is full", || match client.run("SET more value") {
+    assert_eq!(subscriber.receive().unwrap().array()[2], Reply::bulk("brief"));
+    let error = eventually("the node is full", || match client.run("SET more value") {
         Reply::Error(text) => Ok(text),
         other => Err(other),
     });
-    assert!(refusal.starts_with("OOM"), "{refusal}");
+    assert!(error.starts_with("OOM"), "{error}");
     assert!(client.run("EVAL redis.call('set','a','b') 0").error().contains("OOM"));
     assert_eq!(client.run("EVAL redis.call('del','a');redis.call('set','a','b') 0"), Reply::Null);
     assert_eq!(client.run("ACL SETUSER app off"), Reply::ok());

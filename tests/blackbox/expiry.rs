@@ -9,7 +9,7 @@ fn expired_keys(client: &mut Client) -> u64 {
 
 /// No replica may drop an expired collection on its own, because another replica may hold a TTL extension.
 #[test]
-fn expired_collections_leave_the_disk_of_every_replica() {
+fn expired_collections_are_deleted_on_every_replica() {
     const KEYS: usize = 100;
     let mut cluster = Cluster::start_with(3, &["--ttl-sweep-interval", "1"]);
     let mut clients = cluster.clients();
@@ -19,7 +19,7 @@ fn expired_collections_leave_the_disk_of_every_replica() {
     }
     assert_eq!(clients[1].run("PERSIST h:0"), Reply::Integer(1));
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     let state = format!("{:?}", Reply::bulk("deleted"));
     let deleted = |client: &mut Client| {
         let lines: Vec<String> = (0..KEYS).map(|key| format!("GYRE REPLICAS h:{key}")).collect();
@@ -30,8 +30,10 @@ fn expired_collections_leave_the_disk_of_every_replica() {
         deleted(&mut clients[0])
     });
     cluster.nodes[2].restart();
-    cluster.wait_formed();
-    eventually_equals("all three replicas have deleted the expired keys", &(3 * (KEYS - 1)), || deleted(&mut clients[0]));
+    cluster.wait_until_ready();
+    eventually_equals("all three replicas have deleted the expired keys", &(3 * (KEYS - 1)), || {
+        deleted(&mut clients[0])
+    });
     assert_eq!(clients[0].run("HGET h:0 field"), Reply::bulk("value"));
 }
 
@@ -42,8 +44,8 @@ fn expired_keys_are_swept_on_every_replica_once() {
     let mut clients = cluster.clients();
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET e:{key} value PX 1500")).collect();
     assert!(clients[0].pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
-    let stay: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
-    clients[1].pipeline(&stay);
+    let long_lived: Vec<String> = (0..50).map(|key| format!("SET s:{key} value PX 3600000")).collect();
+    clients[1].pipeline(&long_lived);
     // This key is overwritten before it expires, so only its expiry index entry is removed.
     clients[2].run("SET e:0 again");
     eventually("every node has swept the expired keys", || {
@@ -60,7 +62,11 @@ fn expired_keys_are_swept_on_every_replica_once() {
     }
     let replicas = clients[0].run("GYRE REPLICAS e:1");
     let expired = format!("{:?}", Reply::bulk("expired"));
-    assert_eq!(format!("{replicas:?}").matches(&expired).count(), 3, "all three replicas must report the key as expired");
+    assert_eq!(
+        format!("{replicas:?}").matches(&expired).count(),
+        3,
+        "all three replicas must report the key as expired"
+    );
     // A swept key behaves like a new key.
     assert_eq!(clients[0].run("INCR e:1"), Reply::Integer(1));
     assert_eq!(clients[1].run("SET e:2 new NX"), Reply::ok());
@@ -71,12 +77,12 @@ fn expired_keys_are_swept_on_every_replica_once() {
     // peers.
     clients[0].run("SET late value PX 1000");
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     eventually_equals("the key has expired", &Reply::Null, || clients[0].run("GET late"));
     cluster.nodes[2].restart();
-    cluster.wait_formed();
-    let mut returned = cluster.client(2);
-    eventually_equals("the restarted node has swept the key", &1, || expired_keys(&mut returned));
-    assert_eq!(returned.run("GET late"), Reply::Null);
-    assert_eq!(returned.run("GET e:3"), Reply::bulk("tail"));
+    cluster.wait_until_ready();
+    let mut restarted = cluster.client(2);
+    eventually_equals("the restarted node has swept the key", &1, || expired_keys(&mut restarted));
+    assert_eq!(restarted.run("GET late"), Reply::Null);
+    assert_eq!(restarted.run("GET e:3"), Reply::bulk("tail"));
 }

@@ -8,12 +8,12 @@ use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
 /// The health state that INFO reports.
-fn word(client: &mut Client) -> String {
+fn health_state(client: &mut Client) -> String {
     client.info("gyre", "health")
 }
 
 #[test]
-fn a_node_is_well_only_while_all_slots_have_a_quorum() {
+fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let http_port = ports::free();
     let mut nodes: Vec<Node> = (0..3).map(|index| Node::new(dir.path(), &format!("node{index}"))).collect();
@@ -22,28 +22,28 @@ fn a_node_is_well_only_while_all_slots_have_a_quorum() {
         let flags = ["--seeds", &seeds, "--http-port", &port];
         node.start(if index == 0 { &flags } else { &flags[..2] });
     }
-    let mut client = nodes[0].client_soon();
+    let mut client = nodes[0].client_when_ready();
     eventually("a node can be stopped safely", || {
-        let output = nodes[0].operate(&["status", "--can-stop"]);
+        let output = nodes[0].run_cli(&["status", "--can-stop"]);
         if output.status.success() { Ok(()) } else { Err(output) }
     });
-    assert_eq!(word(&mut client), "ok");
+    assert_eq!(health_state(&mut client), "ok");
 
     nodes[2].kill();
-    eventually_equals("one node is marked down", &1, || nodes[0].sees_down());
-    let output = nodes[0].operate(&["status", "--can-stop"]);
+    eventually_equals("one node is marked down", &1, || nodes[0].down_count());
+    let output = nodes[0].run_cli(&["status", "--can-stop"]);
     let text = String::from_utf8(output.stderr).unwrap();
     let down = format!("down: {}", nodes[2].address());
     assert!(!output.status.success() && text.contains("need all") && text.contains(&down), "{text}");
-    assert_eq!(word(&mut client), "ok");
+    assert_eq!(health_state(&mut client), "ok");
     assert!(http(http_port, "/healthz").unwrap().0.contains(" 200 "));
 
     nodes[1].kill();
-    eventually_equals("two nodes are marked down", &2, || nodes[0].sees_down());
-    assert_eq!(word(&mut client), "unavailable");
+    eventually_equals("two nodes are marked down", &2, || nodes[0].down_count());
+    assert_eq!(health_state(&mut client), "unavailable");
     let (line, body) = http(http_port, "/healthz").unwrap();
     assert!(line.contains(" 503 ") && body.starts_with("unavailable: 16384 of 16384 slots"), "{line} {body}");
-    let text = String::from_utf8(nodes[0].operate(&["status"]).stdout).unwrap();
+    let text = String::from_utf8(nodes[0].run_cli(&["status"]).stdout).unwrap();
     assert!(text.contains(&format!("State    {}", body.trim())), "{text}");
     let metrics = http(http_port, "/metrics").unwrap().1;
     assert!(metrics.contains("gyre_health{state=\"unavailable\"} 1"), "{metrics}");
@@ -52,7 +52,7 @@ fn a_node_is_well_only_while_all_slots_have_a_quorum() {
 
 /// The gossip failure detector takes longer to mark them down.
 #[test]
-fn peers_that_are_frozen_are_missing_as_soon_as_requests_are_refused_for_it() {
+fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     for node in &cluster.nodes[1..] {
@@ -64,30 +64,34 @@ fn peers_that_are_frozen_are_missing_as_soon_as_requests_are_refused_for_it() {
     });
     // Allow time for another worker to publish its state.
     std::thread::sleep(Duration::from_millis(200));
-    assert_eq!(word(&mut client), "unavailable");
+    assert_eq!(health_state(&mut client), "unavailable");
     for node in &cluster.nodes[1..] {
         node.thaw();
     }
-    eventually_equals("the node is healthy again", &"ok".to_string(), || word(&mut client));
+    eventually_equals("the node is healthy again", &"ok".to_string(), || health_state(&mut client));
 }
 
 #[test]
-fn who_waits_for_a_seed_names_it_and_says_why() {
+fn a_node_waiting_for_a_seed_reports_the_seed_and_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let other = Cluster::start(1);
     let (missing, client_port) = (ports::free(), other.nodes[0].port);
-    for (seed, why) in [(missing, "refused"), (client_port, "that is a port for clients")] {
+    for (seed, reason) in [(missing, "refused"), (client_port, "that is a port for clients")] {
         let seed = format!("127.0.0.1:{seed}");
         let mut node = Node::new(dir.path(), &seed);
         node.start(&["--seeds", &seed]);
         let mut client = node.client_before_ready();
         eventually("the error names the seed and the reason", || {
             let error = client.run("SET k v").error().to_string();
-            let is_told = error.starts_with("UNAVAILABLE") && error.contains(&seed) && error.contains(why);
-            if is_told { Ok(()) } else { Err(error) }
+            let is_explained =
+                error.starts_with("UNAVAILABLE") && error.contains(&seed) && error.contains(reason);
+            if is_explained { Ok(()) } else { Err(error) }
         });
-        let text = String::from_utf8(node.operate(&["status"]).stderr).unwrap();
-        assert!(text.contains("has not formed yet") && text.contains(&seed) && text.contains(why), "{text}");
+        let text = String::from_utf8(node.run_cli(&["status"]).stderr).unwrap();
+        assert!(
+            text.contains("has not formed yet") && text.contains(&seed) && text.contains(reason),
+            "{text}"
+        );
     }
 }
 
@@ -99,9 +103,9 @@ fn an_operator_is_warned_before_the_disk_is_full() {
     let (http_port, reserve) = (ports::free(), disk.f_bavail * disk.f_frsize / 4 * 3);
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--http-port", &http_port.to_string(), "--disk-reserve", &reserve.to_string()]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     node.wait_for_log(WARNING);
-    let text = String::from_utf8(node.operate(&["status"]).stdout).unwrap();
+    let text = String::from_utf8(node.run_cli(&["status"]).stdout).unwrap();
     assert!(text.contains(&format!("WARNING  {WARNING}")), "{text}");
     let metrics = http(http_port, "/metrics").unwrap().1;
     let gauge = |name: &str| {
@@ -112,17 +116,17 @@ fn an_operator_is_warned_before_the_disk_is_full() {
     eventually_equals("writes still succeed", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("CONFIG SET disk-reserve 1mb"), Reply::ok());
     node.wait_for_log("the disk has enough free space again");
-    let text = String::from_utf8(node.operate(&["status"]).stdout).unwrap();
+    let text = String::from_utf8(node.run_cli(&["status"]).stdout).unwrap();
     assert!(!text.contains(WARNING), "{text}");
 }
 
 #[test]
-fn a_repair_without_a_replica_that_is_down_has_failed() {
+fn a_manual_repair_fails_if_a_replica_is_down() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     for arguments in [&[][..], &["--all"]] {
-        let output = cluster.nodes[0].operate(&[&["repair"], arguments].concat());
+        let output = cluster.nodes[0].run_cli(&[&["repair"], arguments].concat());
         let text = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success(), "{arguments:?}");
         assert!(text.contains(&cluster.nodes[2].address().to_string()), "{text}");

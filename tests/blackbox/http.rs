@@ -10,13 +10,13 @@ use crate::support::{Node, Reply, eventually, ports};
 
 /// An HTTP response, with lowercase header names.
 #[derive(Debug)]
-struct Answer {
+struct HttpResponse {
     status: u16,
     head: String,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }
@@ -27,7 +27,7 @@ impl Answer {
 }
 
 /// Sends one HTTP request. `headers` are lines without line terminators.
-fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> Answer {
+fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> HttpResponse {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let headers: String = headers.iter().map(|header| format!("{header}\r\n")).collect();
     let length = body.len();
@@ -38,15 +38,18 @@ fn send(port: u16, method: &str, path: &str, headers: &[&str], body: &[u8]) -> A
     .unwrap();
     // The server may reject an oversized request before the client has sent the whole body.
     let _ = stream.write_all(body);
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    let end = answer.windows(4).position(|window| window == b"\r\n\r\n").expect("a response has a header section");
-    let head = String::from_utf8(answer[..end].to_vec()).unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let end = response
+        .windows(4)
+        .position(|window| window == b"\r\n\r\n")
+        .expect("a response has a header section");
+    let head = String::from_utf8(response[..end].to_vec()).unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-    Answer { status, head, body: answer[end + 4..].to_vec() }
+    HttpResponse { status, head, body: response[end + 4..].to_vec() }
 }
 
-fn get(port: u16, path: &str) -> Answer {
+fn get(port: u16, path: &str) -> HttpResponse {
     send(port, "GET", path, &[], b"")
 }
 
@@ -69,7 +72,7 @@ fn start(count: usize, flags: &[&str]) -> (Vec<Node>, Vec<u16>, TempDir) {
 }
 
 #[test]
-fn any_node_answers_for_all_keys() {
+fn any_node_serves_any_key() {
     let (nodes, http, _dir) = start(3, &[]);
     let (first, second) = (http[0], http[1]);
     let value: Vec<u8> = (0..=255).cycle().take(300_000).collect();
@@ -80,15 +83,15 @@ fn any_node_answers_for_all_keys() {
     assert_eq!(read.header("etag"), written.header("etag"));
     assert_eq!(nodes[2].client().call(&[b"GET", b"a/b\0\xff"]), Reply::Bulk(value));
 
-    let known = format!("If-None-Match: {}", read.header("etag").unwrap());
-    assert_eq!(send(second, "GET", "/kv/a/b%00%FF", &[&known], b"").status, 304);
+    let if_none_match = format!("If-None-Match: {}", read.header("etag").unwrap());
+    assert_eq!(send(second, "GET", "/kv/a/b%00%FF", &[&if_none_match], b"").status, 304);
     assert_eq!(send(second, "DELETE", "/kv/a/b%00%ff", &[], b"").status, 204);
-    let gone = get(first, "/kv/a%2Fb%00%ff");
-    assert_eq!((gone.status, gone.header("content-type")), (404, Some("application/problem+json")));
+    let deleted = get(first, "/kv/a%2Fb%00%ff");
+    assert_eq!((deleted.status, deleted.header("content-type")), (404, Some("application/problem+json")));
 }
 
 #[test]
-fn writes_may_depend_on_what_is_there() {
+fn conditional_writes_check_the_etag() {
     let (_nodes, http, _dir) = start(1, &[]);
     let port = http[0];
     let put = |header: &str, value: &[u8]| send(port, "PUT", "/kv/k", &[header], value).status;
@@ -96,20 +99,20 @@ fn writes_may_depend_on_what_is_there() {
         (put("If-Match: *", b"0"), put("If-None-Match: *", b"1"), put("If-None-Match: *", b"2")),
         (412, 204, 412)
     );
-    let seen = format!("If-Match: {}", get(port, "/kv/k").header("etag").unwrap());
-    assert_eq!((put(&seen, b"3"), put(&seen, b"4")), (204, 412));
+    let if_match = format!("If-Match: {}", get(port, "/kv/k").header("etag").unwrap());
+    assert_eq!((put(&if_match, b"3"), put(&if_match, b"4")), (204, 412));
     assert_eq!(get(port, "/kv/k").text(), "3");
-    assert_eq!(send(port, "DELETE", "/kv/k", &[&seen], b"").status, 412);
+    assert_eq!(send(port, "DELETE", "/kv/k", &[&if_match], b"").status, 412);
     assert_eq!(
         send(port, "PUT", "/kv/k", &["Content-Type: application/x-www-form-urlencoded"], b"a=b").status,
         415
     );
-    let brief = send(port, "PUT", "/kv/brief?ttl=1000", &[], b"v");
-    assert_eq!((brief.status, get(port, "/kv/brief").header("expires").is_some()), (204, true));
+    let expiring = send(port, "PUT", "/kv/brief?ttl=1000", &[], b"v");
+    assert_eq!((expiring.status, get(port, "/kv/brief").header("expires").is_some()), (204, true));
 }
 
 #[test]
-fn values_that_were_written_concurrently_come_together() {
+fn concurrent_writes_are_returned_as_siblings() {
     let (_nodes, http, _dir) = start(1, &[]);
     let port = http[0];
     for value in ["tea", "milk"] {
@@ -124,16 +127,16 @@ fn values_that_were_written_concurrently_come_together() {
 }
 
 #[test]
-fn an_answer_waits_for_nothing_that_follows() {
+fn a_response_does_not_wait_for_the_next_request() {
     let (_nodes, http, _dir) = start(1, &[]);
     let mut stream = TcpStream::connect(("127.0.0.1", http[0])).unwrap();
     // The body is followed by the extra CRLF that some clients send, and by the start of the next request.
     stream
         .write_all(b"PUT /kv/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv\r\nGET /kv/ HT")
         .unwrap();
-    let mut answer = [0; 12];
-    stream.read_exact(&mut answer).unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 204");
+    let mut response = [0; 12];
+    stream.read_exact(&mut response).unwrap();
+    assert_eq!(&response, b"HTTP/1.1 204");
     // A client that has half-closed the connection still receives its response.
     stream.write_all(b"TP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
@@ -143,7 +146,7 @@ fn an_answer_waits_for_nothing_that_follows() {
 }
 
 #[test]
-fn who_hangs_up_keeps_no_node_from_stopping() {
+fn a_disconnected_client_does_not_delay_shutdown() {
     let (mut nodes, http, _dir) = start(3, &["--request-timeout-ms", "5000"]);
     nodes[1].freeze();
     nodes[2].freeze();
@@ -158,15 +161,15 @@ fn who_hangs_up_keeps_no_node_from_stopping() {
 }
 
 #[test]
-fn pages_from_elsewhere_read_nothing() {
+fn cross_origin_browser_requests_are_rejected() {
     let (_nodes, http, _dir) = start(1, &[]);
-    let ask = |header| send(http[0], "GET", "/kv", &[header], b"").status;
+    let status_with = |header| send(http[0], "GET", "/kv", &[header], b"").status;
     let sites = ["Sec-Fetch-Site: cross-site", "Sec-Fetch-Site: same-site", "Sec-Fetch-Site: none"];
-    assert_eq!(sites.map(ask), [403, 403, 200]);
+    assert_eq!(sites.map(status_with), [403, 403, 200]);
 }
 
 #[test]
-fn pages_show_every_key_once() {
+fn pagination_returns_every_key_once() {
     let (nodes, http, _dir) = start(1, &[]);
     let (port, mut client) = (http[0], nodes[0].client());
     for key in 0..500 {
@@ -187,7 +190,7 @@ fn pages_show_every_key_once() {
 }
 
 #[test]
-fn a_password_guards_keys_and_too_few_nodes_are_told() {
+fn keys_require_the_password_and_a_missing_quorum_returns_503() {
     let (mut nodes, http, _dir) = start(3, &["--requirepass", "secret", "--stall-timeout-ms", "800"]);
     let port = http[0];
     assert_eq!((get(port, "/kv/k").status, get(port, "/healthz").status), (401, 200));
@@ -195,17 +198,18 @@ fn a_password_guards_keys_and_too_few_nodes_are_told() {
     assert_eq!(send(port, "PUT", "/kv/k", &[token], b"v").status, 204);
     nodes[1].kill();
     nodes[2].kill();
-    let refused =
-        eventually("both peers are considered down", || match send(port, "GET", "/kv/k?mode=strict", &[token], b"") {
-            answer if answer.status == 503 => Ok(answer),
-            answer => Err(answer),
-        });
-    assert!(refused.text().contains("UNAVAILABLE needed 2 alive 1"), "{refused:?}");
+    let rejected = eventually("both peers are considered down", || {
+        match send(port, "GET", "/kv/k?mode=strict", &[token], b"") {
+            response if response.status == 503 => Ok(response),
+            response => Err(response),
+        }
+    });
+    assert!(rejected.text().contains("UNAVAILABLE needed 2 alive 1"), "{rejected:?}");
     assert_eq!(send(port, "GET", "/kv/k?consistency=one", &[token], b"").text(), "v");
 }
 
 #[test]
-fn the_page_shows_the_cluster_only_to_those_who_may_see_it() {
+fn the_web_page_shows_the_cluster_only_to_authorized_users() {
     let (nodes, http, _dir) = start(1, &["--requirepass", "secret"]);
     let page = get(http[0], "/");
     assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'none'"));
@@ -220,7 +224,7 @@ fn the_page_shows_the_cluster_only_to_those_who_may_see_it() {
 }
 
 #[test]
-fn a_node_that_has_left_is_no_peer_that_is_down() {
+fn a_decommissioned_node_is_not_reported_as_a_down_peer() {
     let (nodes, http, _dir) = start(2, &["--replication-factor", "1"]);
     let is_peer = || get(http[0], "/metrics").text().contains("gyre_peer_up{");
     assert!(is_peer());
@@ -229,13 +233,13 @@ fn a_node_that_has_left_is_no_peer_that_is_down() {
 }
 
 #[test]
-fn dashboard_and_alerts_name_only_metrics_that_there_are() {
+fn the_dashboard_and_alerts_use_only_exported_metrics() {
     let (nodes, http, _dir) = start(2, &[]);
     nodes[0].client().run("PING");
     let files = concat!(include_str!("../../contrib/grafana.json"), include_str!("../../contrib/alerts.yml"));
-    let words = files.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let tokens = files.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let named: Vec<_> =
-        words.filter(|word| word.starts_with("gyre_") || word.starts_with("process_")).collect();
+        tokens.filter(|token| token.starts_with("gyre_") || token.starts_with("process_")).collect();
     assert!(named.len() > 20);
     eventually("all metrics are exported", || {
         let metrics = get(http[0], "/metrics");
@@ -262,7 +266,11 @@ fn parameters_need_the_permissions_of_their_redis_commands() {
         }
     }
     let context = format!("Gyre-Context: {}", get(http[0], "/kv/k").header("gyre-context").unwrap());
-    assert_eq!(send(http[0], "PUT", "/kv/k", &[user, &context], b"").status, 403, "a PUT with a context needs the VC.SET permission");
+    assert_eq!(
+        send(http[0], "PUT", "/kv/k", &[user, &context], b"").status,
+        403,
+        "a PUT with a context needs the VC.SET permission"
+    );
 }
 
 #[test]
@@ -277,9 +285,9 @@ fn an_upload_is_authorized_again_when_its_body_has_arrived() {
     stream.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
     assert_eq!(admin.run("ACL DELUSER a"), Reply::Integer(1));
     stream.write_all(b"v").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 403"), "{response}");
     assert_eq!(admin.run("GET k"), Reply::Null);
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
-use gyre_rdb::{Value, Writer, dump};
+use gyre_rdb::{RdbWriter, Value, dump};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Client, Cluster, Reply, client::encode, eventually_equals, node::gyre};
@@ -45,34 +45,34 @@ fn check(client: &mut Client) {
 }
 
 #[test]
-fn keys_come_over_from_a_dump_file_and_go_into_another() {
+fn keys_are_imported_from_and_exported_to_a_dump_file() {
     let cluster = Cluster::start(3);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(1));
-    let text = succeeded(&node.operate(&["import", DUMP]));
+    let text = succeeded(&node.run_cli(&["import", DUMP]));
     assert!(text.starts_with(&format!("{} keys", KEYS + 1)), "{text}");
     check(&mut client);
     assert_eq!(client.run("PEXPIRETIME expires"), Reply::Integer(4_102_444_800_000));
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("dump.rdb");
-    succeeded(&node.operate(&["export", file.to_str().unwrap()]));
+    succeeded(&node.run_cli(&["export", file.to_str().unwrap()]));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the export must leave no temporary file");
     assert_eq!(fs::metadata(&file).unwrap().mode() & 0o077, 0, "the file must be private to its owner");
     client.run("FLUSHALL");
     client.run("FUNCTION FLUSH");
-    succeeded(&node.operate(&["import", file.to_str().unwrap()]));
+    succeeded(&node.run_cli(&["import", file.to_str().unwrap()]));
     check(&mut client);
     // Existing keys are replaced, unless `--keep` is given.
     client.run("SET string mine");
     client.run("DEL empty");
-    let text = succeeded(&node.operate(&["import", DUMP, "--keep"]));
+    let text = succeeded(&node.run_cli(&["import", DUMP, "--keep"]));
     assert!(text.starts_with(&format!("1 keys; {KEYS} more already existed")), "{text}");
     assert_eq!(client.run("GET string"), Reply::bulk("mine"));
-    succeeded(&node.operate(&["import", DUMP]));
+    succeeded(&node.run_cli(&["import", DUMP]));
     assert_eq!(client.run("GET string"), Reply::bulk("text"));
     // Import from a running server, which may be Gyre itself.
     let other = Cluster::start(1);
     let url = format!("redis://{}", node.address());
-    succeeded(&other.nodes[0].operate(&["import", &url]));
+    succeeded(&other.nodes[0].run_cli(&["import", &url]));
     check(&mut other.client(0));
 }
 
@@ -90,11 +90,11 @@ fn import_content(cluster: &Cluster, content: &[u8], flags: &[&str]) -> Output {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("appendonly.aof");
     fs::write(&file, content).unwrap();
-    cluster.nodes[0].operate(&[&["import", file.to_str().unwrap()], flags].concat())
+    cluster.nodes[0].run_cli(&[&["import", file.to_str().unwrap()], flags].concat())
 }
 
 #[test]
-fn a_log_in_which_whole_batches_of_keys_have_expired_leaves_the_right_deadlines() {
+fn a_log_with_whole_batches_of_expired_keys_preserves_other_expiry_times() {
     let cluster = Cluster::start(1);
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.extend((0..3_000).flat_map(|key| [format!("SET short{key} v PXAT 5"), format!("DEL short{key}")]));
@@ -108,7 +108,7 @@ fn a_log_in_which_whole_batches_of_keys_have_expired_leaves_the_right_deadlines(
 #[test]
 fn keys_of_a_snapshot_do_not_expire_before_the_log_has_changed_them() {
     let cluster = Cluster::start(1);
-    let mut snapshot = Writer::new(Vec::new()).unwrap();
+    let mut snapshot = RdbWriter::new(Vec::new()).unwrap();
     for key in ["counted", "persisted"] {
         snapshot.entry(0, key.as_bytes(), Some(5), &dump(&Value::String(b"1".to_vec()))).unwrap();
     }
@@ -134,7 +134,7 @@ fn importing_a_log_again_gives_the_same_values_and_leaves_other_keys_alone() {
 }
 
 #[test]
-fn a_key_is_named_and_left_out_if_one_of_its_commands_cannot_be_replayed() {
+fn a_key_is_reported_and_skipped_if_one_of_its_commands_cannot_be_replayed() {
     let cluster = Cluster::start(1);
     let lines = ["HSET h f v", "NO.SUCH h f", "MULTI", "SET s v", "SET t 1", "SET t v NOSUCH", "EXEC"];
     let text = failure(&import_content(&cluster, &encoded(&lines), &[]));
@@ -144,7 +144,7 @@ fn a_key_is_named_and_left_out_if_one_of_its_commands_cannot_be_replayed() {
 }
 
 #[test]
-fn keys_that_are_derived_from_a_left_out_key_are_left_out_too() {
+fn keys_derived_from_a_skipped_key_are_skipped_too() {
     let cluster = Cluster::start(1);
     let lines = [
         "SADD bad 1",
@@ -165,7 +165,7 @@ fn keys_that_are_derived_from_a_left_out_key_are_left_out_too() {
 }
 
 #[test]
-fn an_interrupted_import_says_so_and_leaves_no_half_replayed_log() {
+fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
     let cluster = Cluster::start(1);
     let (node, temporary) = (&cluster.nodes[0], tempfile::tempdir().unwrap());
     // This exceeds the buffers of the pipe and the importer, so some batches have been replayed when the
@@ -193,21 +193,21 @@ fn an_interrupted_import_says_so_and_leaves_no_half_replayed_log() {
 }
 
 #[test]
-fn nothing_of_a_damaged_dump_in_a_pipe_is_written() {
+fn a_corrupted_dump_from_a_pipe_writes_no_key() {
     let cluster = Cluster::start(1);
-    let mut damaged = fs::read(DUMP).unwrap();
-    *damaged.last_mut().unwrap() ^= 1;
+    let mut corrupted = fs::read(DUMP).unwrap();
+    *corrupted.last_mut().unwrap() ^= 1;
     let mut command = gyre();
     command.args(["import", "/dev/stdin", "--port", &cluster.nodes[0].port.to_string()]);
     let mut import =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    import.stdin.take().unwrap().write_all(&damaged).unwrap();
+    import.stdin.take().unwrap().write_all(&corrupted).unwrap();
     assert!(failure(&import.wait_with_output().unwrap()).contains("the checksum does not match"));
     assert_eq!(cluster.client(0).run("KEYS *").array(), []);
 }
 
 #[test]
-fn what_a_source_server_does_not_reveal_is_reported() {
+fn missing_permissions_on_the_source_server_are_reported() {
     let (source, cluster) = (Cluster::start(1), Cluster::start(1));
     let mut client = source.client(0);
     for line in ["SET k v EX 1000", "SELECT 3", "SET elsewhere v"] {
@@ -217,7 +217,7 @@ fn what_a_source_server_does_not_reveal_is_reported() {
     let mut import_as = |user: &str, rules: &str| {
         assert_eq!(client.run(&format!("ACL SETUSER {user} on >secret ~* +@all {rules}")), Reply::ok());
         let url = format!("redis://{user}:secret@{}", source.nodes[0].address());
-        failure(&cluster.nodes[0].operate(&["import", &url]))
+        failure(&cluster.nodes[0].run_cli(&["import", &url]))
     };
     let text = import_as("one-database", "-select +select|0");
     assert!(text.contains("permissions") && text.contains("The import is unfinished"), "{text}");
@@ -242,7 +242,7 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
     let manifest =
         "file a.1.base.rdb seq 1 type b\nfile a.1.incr.aof seq 1 type i\nfile a.2.incr.aof seq 2 type i\n";
     fs::write(at("a.manifest"), manifest).unwrap();
-    let text = failure(&node.operate(&["import", dir.path().to_str().unwrap()]));
+    let text = failure(&node.run_cli(&["import", dir.path().to_str().unwrap()]));
     assert!(
         text.contains("1 could not") && text.contains("INCR elsewhere: value is not an integer"),
         "{text}"
@@ -256,15 +256,15 @@ fn the_commands_of_an_append_only_file_are_run_in_order() {
 }
 
 #[test]
-fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
+fn only_the_last_file_may_be_truncated_and_an_invalid_file_writes_no_key() {
     let cluster = Cluster::start(1);
     let (node, mut client) = (&cluster.nodes[0], cluster.client(0));
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
-    let import = |name: &str| node.operate(&["import", at(name).to_str().unwrap()]);
+    let import = |name: &str| node.run_cli(&["import", at(name).to_str().unwrap()]);
     append_only(&at("cut"), &["SET k 1 PXAT 4102444800000", "MULTI", "DEL k", "EXEC"]);
-    let whole = fs::read(at("cut")).unwrap();
-    fs::write(at("cut"), &whole[..whole.len() - 3]).unwrap();
+    let complete = fs::read(at("cut")).unwrap();
+    fs::write(at("cut"), &complete[..complete.len() - 3]).unwrap();
     append_only(&at("swaps"), &["SET k 1", "SWAPDB 0 1"]);
     append_only(&at("next"), &["SET next 1"]);
     fs::write(at("a.manifest"), "file cut seq 1 type i\nfile next seq 2 type i\n").unwrap();
@@ -285,43 +285,43 @@ fn only_the_last_file_may_be_cut_off_and_of_a_faulty_one_nothing_is_written() {
 }
 
 #[test]
-fn what_cannot_come_over_is_named() {
+fn import_errors_state_their_cause() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     let path = file.to_str().unwrap();
-    assert!(failure(&node.operate(&["import", path])).contains("No such file"));
+    assert!(failure(&node.run_cli(&["import", path])).contains("No such file"));
     fs::write(&file, "SQLite format 3").unwrap();
-    assert!(failure(&node.operate(&["import", path])).contains("expected a RESP command"));
-    let mut damaged = fs::read(DUMP).unwrap();
-    let end = damaged.len() - 1;
-    damaged[end] ^= 1;
-    fs::write(&file, damaged).unwrap();
-    assert!(failure(&node.operate(&["import", path])).contains("the checksum does not match"));
+    assert!(failure(&node.run_cli(&["import", path])).contains("expected a RESP command"));
+    let mut corrupted = fs::read(DUMP).unwrap();
+    let end = corrupted.len() - 1;
+    corrupted[end] ^= 1;
+    fs::write(&file, corrupted).unwrap();
+    assert!(failure(&node.run_cli(&["import", path])).contains("the checksum does not match"));
     assert_eq!(
         cluster.client(0).run("DBSIZE"),
         Reply::Integer(0),
         "no key may be imported, because any value may be the corrupted one"
     );
-    assert!(failure(&node.operate(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
-    let mute = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("redis://{}", mute.local_addr().unwrap());
-    assert!(failure(&node.operate(&["import", &url])).contains("the server timed out"));
+    assert!(failure(&node.run_cli(&["import", "127.0.0.1:1"])).contains("redis://HOST:PORT"));
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", unresponsive.local_addr().unwrap());
+    assert!(failure(&node.run_cli(&["import", &url])).contains("the server timed out"));
     let databases = ["import", DUMP];
     let mut small = Cluster::start_with(1, &["--databases", "2"]);
-    small.wait_formed();
+    small.wait_until_ready();
     assert!(
-        failure(&small.nodes[0].operate(&databases))
+        failure(&small.nodes[0].run_cli(&databases))
             .contains("elsewhere: database 3: DB index is out of range")
     );
-    assert!(failure(&node.operate(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
-    assert!(failure(&node.operate(&["import", dir.path().to_str().unwrap()])).contains(".manifest"));
+    assert!(failure(&node.run_cli(&["import", "redis://127.0.0.1:1"])).contains("127.0.0.1:1: "));
+    assert!(failure(&node.run_cli(&["import", dir.path().to_str().unwrap()])).contains(".manifest"));
 }
 
 #[test]
-fn keys_of_a_database_that_there_is_not_go_nowhere_else() {
+fn keys_of_a_nonexistent_database_are_not_imported_into_another() {
     let cluster = Cluster::start_with(1, &["--databases", "2"]);
-    failure(&cluster.nodes[0].operate(&["import", DUMP]));
+    failure(&cluster.nodes[0].run_cli(&["import", DUMP]));
     assert_eq!(cluster.client(0).run("EXISTS elsewhere string"), Reply::Integer(1));
 }

@@ -10,7 +10,7 @@ use crate::support::{Cluster, Reply, eventually_equals};
 
 const MEGABYTE: usize = 1_000_000;
 /// A node's memory use excluding the value: memtables, caches and the process itself.
-const OWN_BYTES_MAX: usize = 450 * MEGABYTE;
+const BASELINE_BYTES_MAX: usize = 450 * MEGABYTE;
 /// The maximum number of copies of a value in a node's memory. Three are usual: one received, one read and
 /// one sent. On a busy machine the value reaches a replica late; hinted handoff or anti-entropy then delivers
 /// it again, which takes two more copies.
@@ -22,7 +22,7 @@ const FLAGS: &[&str] = &["--request-timeout-ms", "5000"];
 /// measurements.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-fn alone() -> MutexGuard<'static, ()> {
+fn run_exclusively() -> MutexGuard<'static, ()> {
     ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -39,8 +39,8 @@ fn noise(seed: u64, bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-fn many_values_of_a_megabyte_at_once_only_take_their_time() {
-    let _alone = alone();
+fn many_concurrent_megabyte_values_are_all_accepted() {
+    let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
     let value = noise(1, MEGABYTE);
     let mut client = cluster.client(0);
@@ -71,8 +71,8 @@ fn many_values_of_a_megabyte_at_once_only_take_their_time() {
 }
 
 #[test]
-fn a_value_of_hundreds_of_megabytes_is_kept_and_read_by_every_node_in_bounded_memory() {
-    let _alone = alone();
+fn a_value_of_hundreds_of_megabytes_is_stored_and_read_by_every_node_in_bounded_memory() {
+    let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
     for megabytes in [200, 400] {
         let value = noise(megabytes as u64, megabytes * MEGABYTE);
@@ -86,7 +86,7 @@ fn a_value_of_hundreds_of_megabytes_is_kept_and_read_by_every_node_in_bounded_me
             let peak = node.memory_peak() as usize;
             eprintln!("node {index}: peak of {} MB for a value of {megabytes} MB", peak / MEGABYTE);
             assert!(
-                peak <= COPIES_MAX * value.len() + OWN_BYTES_MAX,
+                peak <= COPIES_MAX * value.len() + BASELINE_BYTES_MAX,
                 "node {index}: {peak} for {megabytes} MB"
             );
         }
@@ -94,8 +94,8 @@ fn a_value_of_hundreds_of_megabytes_is_kept_and_read_by_every_node_in_bounded_me
 }
 
 #[test]
-fn short_commands_pass_a_large_value() {
-    let _alone = alone();
+fn short_commands_are_not_blocked_by_a_large_value() {
+    let _guard = run_exclusively();
     let cluster = Cluster::start_with(3, FLAGS);
     let value = noise(1, 200 * MEGABYTE);
     let slowest = thread::scope(|scope| {
@@ -103,10 +103,10 @@ fn short_commands_pass_a_large_value() {
         let mut slowest = Duration::ZERO;
         let mut client = cluster.client(0);
         for key in 0.. {
-            let begun = Instant::now();
+            let started = Instant::now();
             assert_eq!(client.run(&format!("SET k{key} v")), Reply::ok());
             assert_eq!(client.run(&format!("GET k{key}")), Reply::bulk("v"));
-            slowest = slowest.max(begun.elapsed());
+            slowest = slowest.max(started.elapsed());
             if large.is_finished() {
                 break;
             }

@@ -7,7 +7,7 @@ const MEMORY: &str = "192mb";
 /// The container's memory, minus the kernel's share.
 const RESIDENT_BYTES_MAX: u64 = 448 << 20;
 const KEYS: u64 = 400_000;
-const KEYS_TOGETHER: u64 = 2_000;
+const KEYS_PER_PIPELINE: u64 = 2_000;
 
 /// 500 poorly compressible bytes that identify the key.
 fn value(key: u64) -> String {
@@ -15,17 +15,17 @@ fn value(key: u64) -> String {
 }
 
 fn set_all(client: &mut Client, keys: u64) {
-    for first in (0..keys).step_by(KEYS_TOGETHER as usize) {
+    for first in (0..keys).step_by(KEYS_PER_PIPELINE as usize) {
         let lines: Vec<String> =
-            (first..first + KEYS_TOGETHER).map(|key| format!("SET key:{key} {}", value(key))).collect();
+            (first..first + KEYS_PER_PIPELINE).map(|key| format!("SET key:{key} {}", value(key))).collect();
         assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
     }
 }
 
 /// Reads every `step`th key. Each pipeline is spread over the whole data set.
 fn get_all(client: &mut Client, keys: u64, step: u64) {
-    for first in (0..keys / KEYS_TOGETHER).step_by(step as usize) {
-        let keys = (first..keys).step_by((keys / KEYS_TOGETHER) as usize);
+    for first in (0..keys / KEYS_PER_PIPELINE).step_by(step as usize) {
+        let keys = (first..keys).step_by((keys / KEYS_PER_PIPELINE) as usize);
         let lines: Vec<String> = keys.clone().map(|key| format!("GET key:{key}")).collect();
         for (key, reply) in keys.zip(client.pipeline(&lines)) {
             assert_eq!(reply, Reply::bulk(&value(key)), "key:{key}");
@@ -34,24 +34,24 @@ fn get_all(client: &mut Client, keys: u64, step: u64) {
 }
 
 #[test]
-fn pipelined_reads_of_what_no_cache_holds_answer_in_order() {
+fn pipelined_reads_of_uncached_keys_reply_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "small");
     node.start(&["--row-cache-size", "0", "--block-cache-size", "1mb", "--memtable-size", "1mb"]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     set_all(&mut client, 20_000);
     get_all(&mut client, 20_000, 1);
     assert_eq!(client.info("memory", "used_memory_row_cache"), "0");
 }
 
 #[test]
-fn a_node_stays_within_a_small_container_whatever_it_stores() {
+fn a_node_fits_a_small_container_regardless_of_data_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "container");
     node.start(&["--memory", MEMORY]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     set_all(&mut client, KEYS);
     get_all(&mut client, KEYS, 4);
-    let most: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
-    assert!(most < RESIDENT_BYTES_MAX, "{} MB", most >> 20);
+    let peak: u64 = client.info("memory", "used_memory_peak").parse().unwrap();
+    assert!(peak < RESIDENT_BYTES_MAX, "{} MB", peak >> 20);
 }

@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, node, ports};
 
 /// Returns the error output of a `gyre server` that fails to start.
-fn refusal(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
+fn startup_error(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("gyre.toml");
     fs::write(&path, file).unwrap();
@@ -26,26 +26,26 @@ fn refusal(file: &str, flags: &[&str], variables: &[(&str, &str)]) -> String {
 }
 
 #[test]
-fn bad_settings_are_refused_by_name() {
-    let text = refusal("prot = 7000\n", &[], &[]);
+fn invalid_settings_are_rejected_with_their_name() {
+    let text = startup_error("prot = 7000\n", &[], &[]);
     assert!(text.contains("prot in ") && text.contains("did you mean port?"), "{text}");
-    let text = refusal("appendfsync = \"sometimes\"\n", &[], &[]);
+    let text = startup_error("appendfsync = \"sometimes\"\n", &[], &[]);
     assert!(
         text.contains("appendfsync") && text.contains("sometimes") && text.contains("everysec"),
         "{text}"
     );
-    let text = refusal("", &[], &[("GYRE_NO_SUCH", "1")]);
+    let text = startup_error("", &[], &[("GYRE_NO_SUCH", "1")]);
     assert!(text.contains("GYRE_NO_SUCH"), "{text}");
-    let text = refusal("", &["--port", "many"], &[]);
+    let text = startup_error("", &["--port", "many"], &[]);
     assert!(text.contains("--port") && text.contains("many"), "{text}");
-    let text = refusal("port = 7000\npeer-port = 7000\n", &[], &[]);
+    let text = startup_error("port = 7000\npeer-port = 7000\n", &[], &[]);
     assert!(text.contains("port and peer-port are both 7000"), "{text}");
-    let text = refusal("", &["--seeds", "192.0.2.1:16379"], &[]);
+    let text = startup_error("", &["--seeds", "192.0.2.1:16379"], &[]);
     assert!(text.contains("cluster-secret"), "{text}");
 }
 
 #[test]
-fn a_directory_that_cannot_be_used_is_named() {
+fn an_unusable_directory_is_named_in_the_error() {
     let dir = tempfile::tempdir().unwrap();
     let (file, taken) = (dir.path().join("file"), dir.path().join("taken"));
     fs::write(&file, "").unwrap();
@@ -68,7 +68,7 @@ fn settings_come_from_file_and_environment_and_flags_and_change_at_run_time() {
     fs::write(&file, "# kept\nslowlog-max-len = 11\ntimeout = 22\n").unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--config", file.to_str().unwrap(), "--timeout", "33"]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     let mut get = |name: &str| client.run(&format!("CONFIG GET {name}")).array().pop().unwrap().text();
     assert_eq!(
         (get("slowlog-max-len"), get("timeout"), get("appendonly")),
@@ -86,11 +86,12 @@ fn a_node_listens_on_every_address_it_is_given() {
     let mut node = Node::new(dir.path(), "node");
     // The last address is in a range reserved for documentation, so no machine has it.
     node.start(&["--bind", "127.0.0.1 127.0.0.2 -192.0.2.1"]);
-    node.client_soon();
+    node.client_when_ready();
     for host in ["127.0.0.1", "127.0.0.2"] {
         assert_eq!(Client::try_connect((host, node.port)).unwrap().run("PING"), Reply::Simple("PONG".into()));
     }
-    let text = refusal("", &["--bind", "127.0.0.1 192.0.2.1", "--port", &ports::free().to_string()], &[]);
+    let text =
+        startup_error("", &["--bind", "127.0.0.1 192.0.2.1", "--port", &ports::free().to_string()], &[]);
     assert!(text.contains("192.0.2.1") && text.contains("`port`"), "{text}");
 }
 
@@ -104,26 +105,26 @@ fn a_node_outlives_the_terminal_that_started_it() {
 }
 
 #[test]
-fn a_worker_without_work_sleeps() {
+fn an_idle_worker_sleeps() {
     let cluster = Cluster::start(1);
     for mut client in [cluster.client(0), cluster.client(0)] {
         assert_eq!(client.run("SET k v"), Reply::ok());
         assert_eq!(client.run("INCR n").error(), "");
     }
-    let sleeps = || cluster.nodes[0].sleeps_of("gyre-worker-1");
-    let (begun, before) = (Instant::now(), sleeps());
+    let wakeups = || cluster.nodes[0].context_switches("gyre-worker-1");
+    let (started, before) = (Instant::now(), wakeups());
     thread::sleep(Duration::from_secs(2));
-    let a_second = (sleeps() - before) / begun.elapsed().as_secs();
-    assert!(a_second < 50, "the worker wakes up {a_second} times per second");
+    let per_second = (wakeups() - before) / started.elapsed().as_secs();
+    assert!(per_second < 50, "the worker wakes up {per_second} times per second");
 }
 
 #[test]
-fn clients_never_take_the_files_of_the_store() {
+fn clients_cannot_exhaust_the_file_descriptors_of_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.limit_files(128, 700);
     node.start(&["--requirepass", "p"]);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     client.run("AUTH p");
     assert_eq!(
         client.run("CONFIG GET maxclients").array()[1],
@@ -131,8 +132,8 @@ fn clients_never_take_the_files_of_the_store() {
         "700 minus two reserves of 256, minus a quarter for HTTP"
     );
     node.wait_for_log("maxclients has been reduced from 10000 to 141");
-    let refused = client.run("CONFIG SET maxclients 142");
-    assert!(refused.error().ends_with("try with 141"), "{refused:?}");
+    let rejected = client.run("CONFIG SET maxclients 142");
+    assert!(rejected.error().ends_with("try with 141"), "{rejected:?}");
 
     let idle: Vec<Client> = (0..600).map(|_| node.client()).collect();
     let full = node.client().rest().unwrap();
@@ -153,20 +154,20 @@ fn clients_never_take_the_files_of_the_store() {
 
 /// Sends a GET request and returns the status line and body of the response.
 pub(crate) fn http(port: u16, path: &str) -> Result<(String, String), String> {
-    let ask = || -> std::io::Result<String> {
+    let request = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: gyre\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok(response)
     };
-    let answer = ask().map_err(|error| error.to_string())?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("no body")?;
+    let response = request().map_err(|error| error.to_string())?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or("no body")?;
     Ok((head.lines().next().unwrap_or_default().to_string(), body.to_string()))
 }
 
 #[test]
-fn who_waits_because_he_asked_to_is_counted() {
+fn a_client_in_wait_counts_as_blocked() {
     let cluster = Cluster::start(1);
     let (mut waiting, mut client) = (cluster.client(0), cluster.client(0));
     assert_eq!(waiting.run("SET k v"), Reply::ok());
@@ -183,7 +184,7 @@ fn who_waits_because_he_asked_to_is_counted() {
 }
 
 #[test]
-fn health_and_metrics_are_told_over_http() {
+fn health_and_metrics_are_served_over_http() {
     let dir = tempfile::tempdir().unwrap();
     let http_port = ports::free();
     let flag = http_port.to_string();
@@ -205,13 +206,14 @@ fn health_and_metrics_are_told_over_http() {
     client.run("GET k");
     let (status, body) = http(http_port, "/metrics").unwrap();
     assert!(status.contains(" 200 "), "{status}");
-    for line in ["gyre_ring_bootstrapped 1", "gyre_ring_members 2", "gyre_commands_total{command=\"get\"} 1"] {
+    for line in ["gyre_ring_bootstrapped 1", "gyre_ring_members 2", "gyre_commands_total{command=\"get\"} 1"]
+    {
         assert!(body.lines().any(|present| present == line), "no {line} in\n{body}");
     }
 }
 
 #[test]
-fn the_keys_that_all_ask_for_are_shown() {
+fn hot_keys_are_reported() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     assert_eq!(clients[0].run("SET viral twelve-bytes"), Reply::ok());
@@ -219,7 +221,7 @@ fn the_keys_that_all_ask_for_are_shown() {
         clients[round % 3].run("GET viral");
         clients[round % 3].run(&format!("SET once:{round} v"));
     }
-    let keys = cluster.nodes[1].operate_json(&["hot"]);
+    let keys = cluster.nodes[1].run_cli_json(&["hot"]);
     let hottest = &keys[0];
     assert_eq!((&hottest["key"], &hottest["db"]), (&"viral".into(), &0.into()), "{keys}");
     let number = |name: &str| hottest[name].as_u64().unwrap();
@@ -230,13 +232,13 @@ fn the_keys_that_all_ask_for_are_shown() {
 #[test]
 fn status_and_ring_show_the_cluster() {
     let mut cluster = Cluster::start(3);
-    let status = cluster.nodes[1].operate_json(&["status"]);
+    let status = cluster.nodes[1].run_cli_json(&["status"]);
     assert_eq!((&status["state"], &status["replication-factor"]), (&"ok".into(), &3.into()));
     let nodes = status["nodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);
     assert!(nodes.iter().all(|node| node["up"] == true && node["state"] == "active"), "{status}");
 
-    let ring = cluster.nodes[1].operate_json(&["ring"]);
+    let ring = cluster.nodes[1].run_cli_json(&["ring"]);
     let mut next = 0;
     for range in ring["ranges"].as_array().unwrap() {
         assert_eq!(range["first-slot"], next);
@@ -247,7 +249,7 @@ fn status_and_ring_show_the_cluster() {
 
     cluster.nodes[2].kill();
     let down = format!("DN  127.0.0.1:{}", cluster.nodes[2].port);
-    let printed = |command| String::from_utf8(cluster.nodes[1].operate(&[command]).stdout).unwrap();
+    let printed = |command| String::from_utf8(cluster.nodes[1].run_cli(&[command]).stdout).unwrap();
     eventually("the dead node is shown", || {
         let text = printed("status");
         if text.lines().any(|line| line.starts_with(&down)) { Ok(()) } else { Err(text) }
@@ -256,21 +258,25 @@ fn status_and_ring_show_the_cluster() {
 }
 
 #[test]
-fn what_the_replicas_of_a_key_hold_is_shown() {
+fn gyre_replicas_reports_the_state_of_each_replica() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.run("SET k first");
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     client.run("SET k second EX 1000");
     let dead = Reply::bulk(&cluster.nodes[2].address().to_string());
-    let shown = client.run("GYRE REPLICAS k");
-    assert_eq!(shown.field("agree"), Some(&Reply::Integer(0)));
-    let replicas = shown.field("replicas").unwrap().clone().array();
+    let report = client.run("GYRE REPLICAS k");
+    assert_eq!(report.field("agree"), Some(&Reply::Integer(0)));
+    let replicas = report.field("replicas").unwrap().clone().array();
     assert_eq!(replicas.len(), 3);
     let versions: BTreeSet<_> =
         replicas.iter().map(|replica| replica.field("version").unwrap().clone()).collect();
-    assert_eq!(versions.len(), 2, "two replicas must have the newest version, and one must not respond: {shown:?}");
+    assert_eq!(
+        versions.len(),
+        2,
+        "two replicas must have the newest version, and one must not respond: {report:?}"
+    );
     for replica in &replicas {
         let (state, bytes) = match replica.field("address") == Some(&dead) {
             true => (Reply::bulk("unresponsive"), Reply::Null),
@@ -279,7 +285,7 @@ fn what_the_replicas_of_a_key_hold_is_shown() {
         assert_eq!((replica.field("state"), replica.field("bytes")), (Some(&state), Some(&bytes)));
     }
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     client.run("CONSISTENCY READ ALL");
     assert_eq!(client.run("GET k"), Reply::bulk("second"));
     eventually_equals("all replicas have the newest version", &Some(Reply::Integer(1)), || {
@@ -309,17 +315,20 @@ impl Dev {
         command.args(flags).args(["--", "--workers", "1"]);
         let mut dev = Dev(command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap());
         let lines = BufReader::new(dev.0.stdout.take().unwrap()).lines().map(Result::unwrap);
-        let hint =
+        let instructions =
             lines.skip_while(|line| !line.contains("redis-cli")).take(4).collect::<Vec<_>>().join("\n");
-        assert!(hint.contains(&format!("-p {first}")), "missing connection instructions: {hint}");
-        (dev, hint)
+        assert!(
+            instructions.contains(&format!("-p {first}")),
+            "missing connection instructions: {instructions}"
+        );
+        (dev, instructions)
     }
 }
 
 #[test]
 fn gyre_dev_runs_a_cluster_until_it_is_interrupted_and_keeps_its_data() {
     let dir = tempfile::tempdir().unwrap();
-    let first = ports::free_row(3);
+    let first = ports::free_range(3);
     let (mut dev, _) = Dev::start(dir.path(), first, &[]);
     assert_eq!(Client::connect(first).run("SET k v"), Reply::ok());
     assert_eq!(Client::connect(first + 2).run("GET k"), Reply::bulk("v"));
@@ -333,19 +342,19 @@ fn gyre_dev_runs_a_cluster_until_it_is_interrupted_and_keeps_its_data() {
 }
 
 #[test]
-fn gyre_dev_with_tls_is_asked_as_it_says() {
+fn gyre_dev_with_tls_prints_working_connection_flags() {
     let dir = tempfile::tempdir().unwrap();
-    let first = ports::free_row(3);
-    let (_dev, hint) = Dev::start(dir.path(), first, &["--tls"]);
-    let line = hint.lines().last().unwrap();
-    let words = line.split("gyre status ").nth(1).unwrap().split("  ").next().unwrap();
-    let ask = |command: &str| {
-        let output = node::gyre().arg(command).args(words.split(' ')).output().unwrap();
+    let first = ports::free_range(3);
+    let (_dev, instructions) = Dev::start(dir.path(), first, &["--tls"]);
+    let line = instructions.lines().last().unwrap();
+    let args = line.split("gyre status ").nth(1).unwrap().split("  ").next().unwrap();
+    let request = |command: &str| {
+        let output = node::gyre().arg(command).args(args.split(' ')).output().unwrap();
         assert!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    assert_eq!(ask("status").matches("UN ").count(), 3);
+    assert_eq!(request("status").matches("UN ").count(), 3);
     // This command queries every node.
-    ask("hot");
+    request("hot");
     assert!(Client::connect(first).try_run("PING").is_err());
 }

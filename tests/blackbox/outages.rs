@@ -10,14 +10,14 @@ fn write(client: &mut Client, value: &str) {
     }
 }
 
-fn expect(client: &mut Client, value: &str) {
+fn assert_values(client: &mut Client, value: &str) {
     for key in 0..KEYS {
         assert_eq!(client.run(&format!("GET key:{key}")), Reply::bulk(value), "key:{key}");
     }
 }
 
 #[test]
-fn what_one_node_writes_the_others_read_change_and_delete() {
+fn a_key_written_through_one_node_can_be_read_modified_and_deleted_through_others() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     for writer in 0..3 {
@@ -34,36 +34,36 @@ fn what_one_node_writes_the_others_read_change_and_delete() {
 }
 
 #[test]
-fn quorum_survives_one_node_and_one_survives_two() {
+fn level_quorum_tolerates_one_down_node_and_level_one_tolerates_two() {
     let mut cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     write(&mut clients[2], "first");
 
     cluster.nodes[2].kill();
     // No command fails, not even the first one after the crash.
-    expect(&mut clients[0], "first");
+    assert_values(&mut clients[0], "first");
     write(&mut clients[1], "second");
-    expect(&mut clients[0], "second");
+    assert_values(&mut clients[0], "second");
     assert_eq!(clients[0].run("INCR counter"), Reply::Integer(1));
     assert_eq!(clients[1].run("SET lock me NX"), Reply::ok());
     assert_eq!(clients[0].run("DEL lock"), Reply::Integer(1));
 
     cluster.nodes[1].kill();
-    let refusal = Reply::Error("UNAVAILABLE needed 2 alive 1".into());
-    eventually_equals("QUORUM writes are rejected", &refusal, || clients[0].run("SET key:0 third"));
-    assert_eq!(clients[0].run("GET key:0"), refusal);
-    assert_eq!(clients[0].run("INCR counter"), refusal);
-    assert_eq!(clients[0].run("DEL key:0"), refusal);
+    let expected_error = Reply::Error("UNAVAILABLE needed 2 alive 1".into());
+    eventually_equals("QUORUM writes are rejected", &expected_error, || clients[0].run("SET key:0 third"));
+    assert_eq!(clients[0].run("GET key:0"), expected_error);
+    assert_eq!(clients[0].run("INCR counter"), expected_error);
+    assert_eq!(clients[0].run("DEL key:0"), expected_error);
     assert_eq!(clients[0].run("CONSISTENCY ONE"), Reply::ok());
-    expect(&mut clients[0], "second");
+    assert_values(&mut clients[0], "second");
     assert_eq!(clients[0].run("SET alone v"), Reply::ok());
     assert_eq!(clients[0].run("GET alone"), Reply::bulk("v"));
 
     cluster.nodes[1].restart();
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     for client in &mut cluster.clients() {
-        expect(client, "second");
+        assert_values(client, "second");
         // This key was written at ONE while only one node was up, so read it at ALL.
         client.run("CONSISTENCY READ ALL");
         assert_eq!(client.run("GET alone"), Reply::bulk("v"));
@@ -80,16 +80,16 @@ fn quorum_reads_repair_a_node_that_was_down() {
     assert_eq!(cluster.client(1).run("DEL deleted"), Reply::Integer(1));
 
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let mut client = cluster.client(2);
-    expect(&mut client, "new");
+    assert_values(&mut client, "new");
     assert_eq!(client.run("GET deleted"), Reply::Null);
     // Read repair has updated the node: it now returns the same values without its peers.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    cluster.wait_noticed(&[0, 1]);
+    cluster.wait_until_marked_down(&[0, 1]);
     assert_eq!(client.run("CONSISTENCY ONE"), Reply::ok());
-    expect(&mut client, "new");
+    assert_values(&mut client, "new");
     assert_eq!(client.run("GET deleted"), Reply::Null);
 }
 
@@ -106,10 +106,10 @@ fn the_whole_cluster_keeps_its_data_when_all_nodes_restart() {
     for node in &mut cluster.nodes {
         node.restart();
     }
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     assert_eq!(cluster.client(0).run("CLUSTER MYID"), identity);
     for client in &mut cluster.clients() {
-        expect(client, "kept");
+        assert_values(client, "kept");
         let ttl = client.run("TTL timed").integer();
         assert!((900..=1000).contains(&ttl), "{ttl}");
         assert_eq!(client.run("GET counter"), Reply::bulk("7"));
@@ -127,7 +127,7 @@ fn a_flush_reaches_a_node_that_was_down() {
     assert_eq!(cluster.client(1).run("SET after v"), Reply::ok());
 
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let mut client = cluster.client(2);
     assert_eq!(client.run("GET key:0"), Reply::Null);
     assert_eq!(client.run("GET after"), Reply::bulk("v"));
@@ -135,23 +135,23 @@ fn a_flush_reaches_a_node_that_was_down() {
     // Its local replica is flushed too.
     client.run("CONSISTENCY ONE");
     eventually("the node's local keys are flushed", || {
-        let left: Vec<usize> =
+        let remaining: Vec<usize> =
             (0..KEYS).filter(|key| client.run(&format!("GET key:{key}")) != Reply::Null).collect();
-        if left.is_empty() { Ok(()) } else { Err(left) }
+        if remaining.is_empty() { Ok(()) } else { Err(remaining) }
     });
 }
 
 #[test]
-fn a_stopped_node_is_no_node_to_wait_for() {
+fn requests_do_not_wait_for_a_stopped_node() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.run("SET k v");
     assert!(cluster.nodes[1].terminate().success());
-    cluster.wait_noticed(&[1]);
+    cluster.wait_until_marked_down(&[1]);
     assert_eq!(client.run("GET k"), Reply::bulk("v"));
     client.run("CONSISTENCY ALL");
     assert_eq!(client.run("SET k w"), Reply::Error("UNAVAILABLE needed 3 alive 2".into()));
     cluster.nodes[1].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     eventually_equals("ALL is served again", &Reply::ok(), || client.run("SET k w"));
 }

@@ -66,7 +66,7 @@ fn replies_that_wait_for_an_earlier_one_take_bounded_memory() {
 }
 
 #[test]
-fn of_a_client_that_takes_no_replies_no_more_is_read_than_its_limit() {
+fn input_from_a_client_that_reads_no_replies_is_limited() {
     const MIB: usize = 1 << 20;
     let cluster = Cluster::start_with(1, &["--client-query-buffer-limit", "1mb"]);
     let mut other = cluster.client(0);
@@ -77,18 +77,19 @@ fn of_a_client_that_takes_no_replies_no_more_is_read_than_its_limit() {
         bytes.unwrap().parse::<usize>().unwrap()
     };
     let before = read(&mut other);
-    let mut client = Client::connect_within(cluster.nodes[0].address(), Duration::from_secs(2)).unwrap();
+    let mut client =
+        Client::connect_with_timeout(cluster.nodes[0].address(), Duration::from_secs(2)).unwrap();
     // Both the requests and the replies exceed the kernel's socket buffers.
     client.send_raw(&command("GET m").repeat(10)).unwrap();
     let set = encode(&[b"SET", b"k", &vec![b'v'; 100_000]]);
-    let refused = client.send_raw(&set.repeat(1_000)).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::WouldBlock);
+    let error = client.send_raw(&set.repeat(1_000)).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::WouldBlock);
     let bytes = read(&mut other) - before;
     assert!((MIB..4 * MIB).contains(&bytes), "{bytes}");
 }
 
 #[test]
-fn a_client_that_ends_its_requests_gets_all_replies_and_then_the_end() {
+fn a_half_closed_connection_receives_all_replies_before_eof() {
     let cluster = Cluster::start(1);
     let mut writer = cluster.client(0);
     writer.call(&[b"SET", b"v", &[b'v'; 1_000]]);
@@ -108,7 +109,7 @@ fn a_client_that_ends_its_requests_gets_all_replies_and_then_the_end() {
 }
 
 #[test]
-fn a_key_is_in_order_in_every_database_that_a_command_names() {
+fn per_key_order_holds_in_every_database_that_a_command_names() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     for round in 0..200 {
@@ -131,7 +132,7 @@ fn a_key_is_in_order_in_every_database_that_a_command_names() {
 }
 
 #[test]
-fn replies_are_skipped_as_asked() {
+fn client_reply_suppresses_replies() {
     let cluster = Cluster::start(1);
     for (lines, expected) in [
         ("CLIENT REPLY SKIP|CLIENT REPLY SKIP|ECHO 1|ECHO 2", "$1\r\n2\r\n"),

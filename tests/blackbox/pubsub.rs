@@ -13,18 +13,18 @@ fn bulks(parts: &[&str]) -> Vec<Reply> {
 
 /// Sends the (un)subscribe command `line` and reads `names` confirmations. Returns the last subscription
 /// count.
-fn change(client: &mut Client, line: &str, names: usize) -> i64 {
+fn update_subscriptions(client: &mut Client, line: &str, names: usize) -> i64 {
     client.send_raw(format!("{line}\r\n").as_bytes()).unwrap();
-    let word = line.split(' ').next().unwrap().to_lowercase();
+    let command = line.split(' ').next().unwrap().to_lowercase();
     let last = (0..names).map(|_| {
         let (Reply::Array(items) | Reply::Push(items)) = client.receive().unwrap() else { panic!("{line}") };
-        assert_eq!(items[0], Reply::bulk(&word));
+        assert_eq!(items[0], Reply::bulk(&command));
         items[2].clone().integer()
     });
     last.last().unwrap()
 }
 
-fn next(client: &mut Client) -> Vec<Reply> {
+fn next_message(client: &mut Client) -> Vec<Reply> {
     match client.receive().unwrap() {
         Reply::Array(items) | Reply::Push(items) => items,
         other => panic!("not a message: {other:?}"),
@@ -38,18 +38,22 @@ fn a_message_reaches_subscribers_at_every_node() {
     // One subscriber uses RESP2.
     subscribers[1..].iter_mut().for_each(|one| drop(one.run("HELLO 3")));
     for subscriber in &mut subscribers {
-        assert_eq!(change(subscriber, "SUBSCRIBE news other", 2), 2);
-        assert_eq!(change(subscriber, "PSUBSCRIBE n?ws", 1), 3);
-        assert_eq!(change(subscriber, "SSUBSCRIBE news", 1), 1, "shard channels are counted separately");
+        assert_eq!(update_subscriptions(subscriber, "SUBSCRIBE news other", 2), 2);
+        assert_eq!(update_subscriptions(subscriber, "PSUBSCRIBE n?ws", 1), 3);
+        assert_eq!(
+            update_subscriptions(subscriber, "SSUBSCRIBE news", 1),
+            1,
+            "shard channels are counted separately"
+        );
     }
     for (at, publisher) in publishers.iter_mut().enumerate() {
         let text = format!("from-{at}");
         assert_eq!(publisher.run(&format!("PUBLISH news {text}")), Reply::Integer(6));
         assert_eq!(publisher.run(&format!("SPUBLISH news {text}")), Reply::Integer(3));
         for subscriber in &mut subscribers {
-            assert_eq!(next(subscriber), bulks(&["message", "news", &text]));
-            assert_eq!(next(subscriber), bulks(&["pmessage", "n?ws", "news", &text]));
-            assert_eq!(next(subscriber), bulks(&["smessage", "news", &text]));
+            assert_eq!(next_message(subscriber), bulks(&["message", "news", &text]));
+            assert_eq!(next_message(subscriber), bulks(&["pmessage", "n?ws", "news", &text]));
+            assert_eq!(next_message(subscriber), bulks(&["smessage", "news", &text]));
         }
         assert_eq!(publisher.run("PUBLISH empty x"), Reply::Integer(0));
         let numbers = [Reply::bulk("news"), Reply::Integer(3), Reply::bulk("empty"), Reply::Integer(0)];
@@ -59,7 +63,7 @@ fn a_message_reaches_subscribers_at_every_node() {
         assert_eq!(publisher.run("PUBSUB SHARDCHANNELS"), Reply::Array(bulks(&["news"])));
         assert_eq!(publisher.run("PUBSUB NUMPAT"), Reply::Integer(1));
     }
-    assert_eq!(change(&mut subscribers[0], "UNSUBSCRIBE news", 1), 2);
+    assert_eq!(update_subscriptions(&mut subscribers[0], "UNSUBSCRIBE news", 1), 2);
     assert_eq!(publishers[1].run("PUBLISH news x"), Reply::Integer(5));
     // Disconnected clients are unsubscribed.
     subscribers.clear();
@@ -71,33 +75,33 @@ fn a_message_reaches_subscribers_at_every_node() {
 
 /// With one replica per channel, most nodes must ask another node for the channel's subscribers.
 #[test]
-fn messages_of_one_connection_and_channel_arrive_in_order_by_another_node() {
+fn messages_of_one_connection_and_channel_arrive_in_order_across_nodes() {
     let mut rounds = HashMap::new();
     publish_in_order("1", |channel, round| {
-        let next: &mut i32 = rounds.entry(channel.to_string()).or_default();
-        assert_eq!(*next, round, "{channel}");
-        *next += 1;
+        let next_round: &mut i32 = rounds.entry(channel.to_string()).or_default();
+        assert_eq!(*next_round, round, "{channel}");
+        *next_round += 1;
     });
     assert!(rounds.len() == 12 && rounds.values().all(|round| *round == 40));
 }
 
 #[test]
 fn messages_of_one_connection_arrive_in_order_where_every_node_is_a_replica() {
-    let mut seen = 0;
+    let mut received = 0;
     publish_in_order("3", |channel, round| {
-        assert_eq!((channel, round), (&*format!("channel-{}", seen % 12), seen / 12));
-        seen += 1;
+        assert_eq!((channel, round), (&*format!("channel-{}", received % 12), received / 12));
+        received += 1;
     });
-    assert_eq!(seen, 480);
+    assert_eq!(received, 480);
 }
 
 /// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Invokes the callback with
 /// the channel and round number of each message that a subscriber on another node receives.
-fn publish_in_order(replication_factor: &str, mut see: impl FnMut(&str, i32)) {
+fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i32)) {
     let cluster = Cluster::start_with(3, &["--replication-factor", replication_factor]);
     let (mut subscriber, publisher) = (cluster.client(0), cluster.client(2));
     let channels: Vec<String> = (0..12).map(|number| format!("channel-{number}")).collect();
-    change(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
+    update_subscriptions(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
     let (mut sender, mut replies) = publisher.split();
     let long = "x".repeat(1 << 20);
     let sending = std::thread::spawn({
@@ -112,11 +116,11 @@ fn publish_in_order(replication_factor: &str, mut see: impl FnMut(&str, i32)) {
         }
     });
     for _ in 0..40 * channels.len() {
-        let message = next(&mut subscriber);
+        let message = next_message(&mut subscriber);
         let (channel, text) = (message[1].clone().text(), message[2].clone().text());
         let round = text.trim_end_matches('x').parse().unwrap();
         assert_eq!(text.len() > 1 << 20, round == 3);
-        see(&channel, round);
+        on_message(&channel, round);
         assert_eq!(replies.receive().unwrap(), Reply::Integer(1));
     }
     sending.join().unwrap();
@@ -127,31 +131,33 @@ fn publish_in_order(replication_factor: &str, mut see: impl FnMut(&str, i32)) {
 }
 
 #[test]
-fn messages_go_on_while_a_node_dies_and_through_it_once_it_is_back() {
+fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     let mut cluster = Cluster::start(3);
     let mut subscriber = cluster.client(0);
-    change(&mut subscriber, "SUBSCRIBE news", 1);
-    change(&mut subscriber, "PSUBSCRIBE other*", 1);
+    update_subscriptions(&mut subscriber, "SUBSCRIBE news", 1);
+    update_subscriptions(&mut subscriber, "PSUBSCRIBE other*", 1);
     let mut lost = cluster.client(1);
-    change(&mut lost, "SUBSCRIBE news", 1);
+    update_subscriptions(&mut lost, "SUBSCRIBE news", 1);
     cluster.nodes[1].kill();
     let mut publisher = cluster.client(2);
     publisher.run("PUBLISH news alive");
-    assert_eq!(next(&mut subscriber), bulks(&["message", "news", "alive"]));
-    eventually_equals("the crashed node's subscriber is not counted", &Reply::Integer(1), || publisher.run("PUBLISH news x"));
+    assert_eq!(next_message(&mut subscriber), bulks(&["message", "news", "alive"]));
+    eventually_equals("the crashed node's subscriber is not counted", &Reply::Integer(1), || {
+        publisher.run("PUBLISH news x")
+    });
     cluster.nodes[1].restart();
-    let mut back = cluster.nodes[1].client_soon();
-    cluster.wait_formed();
+    let mut restarted = cluster.nodes[1].client_when_ready();
+    cluster.wait_until_ready();
     // Each peer has either announced its subscriptions to this node by now, or is sent every message.
-    back.run("PUBLISH news back");
-    back.run("PUBLISH other-news back");
-    let mut seen = Vec::new();
-    while seen.last() != Some(&Reply::bulk("other-news")) {
-        seen = next(&mut subscriber);
-        seen.truncate(3);
+    restarted.run("PUBLISH news back");
+    restarted.run("PUBLISH other-news back");
+    let mut received = Vec::new();
+    while received.last() != Some(&Reply::bulk("other-news")) {
+        received = next_message(&mut subscriber);
+        received.truncate(3);
     }
-    assert_eq!(seen, bulks(&["pmessage", "other*", "other-news"]));
-    eventually_equals("the subscriber is counted", &Reply::Integer(1), || back.run("PUBLISH news x"));
+    assert_eq!(received, bulks(&["pmessage", "other*", "other-news"]));
+    eventually_equals("the subscriber is counted", &Reply::Integer(1), || restarted.run("PUBLISH news x"));
 }
 
 /// A channel moves to another node, together with its subscriber state.
@@ -160,13 +166,13 @@ fn no_message_is_missed_while_a_node_joins() {
     let mut cluster = Cluster::start_with(2, &["--replication-factor", "1"]);
     let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(1));
     let channels: Vec<String> = (0..20).map(|number| format!("channel-{number}")).collect();
-    change(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
+    update_subscriptions(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
     cluster.add(&["--replication-factor", "1"]);
     let (mut round, mut rounds_after) = (0, 0);
     while rounds_after < 50 {
         for channel in &channels {
             publisher.run(&format!("PUBLISH {channel} {round}"));
-            assert_eq!(next(&mut subscriber), bulks(&["message", channel, &round.to_string()]));
+            assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, &round.to_string()]));
         }
         round += 1;
         let has_joined = cluster.nodes.iter().all(|node| node.cluster_info() == Ok(("ok".into(), 3)));
@@ -177,7 +183,7 @@ fn no_message_is_missed_while_a_node_joins() {
     for channel in &channels {
         eventually_equals("the subscriber is counted", &Reply::Integer(1), || {
             let count = joined.run(&format!("PUBLISH {channel} x"));
-            assert_eq!(next(&mut subscriber), bulks(&["message", channel, "x"]));
+            assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, "x"]));
             count
         });
     }
@@ -185,42 +191,46 @@ fn no_message_is_missed_while_a_node_joins() {
 
 /// While its replica is down, no node tracks the channel's subscriber count.
 #[test]
-fn a_channel_whose_replica_is_dead_goes_on() {
+fn a_channel_works_while_its_only_replica_is_down() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "1"]);
     let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(2));
     let channels: Vec<String> = (0..12).map(|number| format!("channel-{number}")).collect();
-    change(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
+    update_subscriptions(&mut subscriber, &format!("SUBSCRIBE {}", channels.join(" ")), channels.len());
     cluster.nodes[1].kill();
-    cluster.wait_noticed(&[1]);
+    cluster.wait_until_marked_down(&[1]);
     for channel in &channels {
         publisher.run(&format!("PUBLISH {channel} x"));
-        assert_eq!(next(&mut subscriber), bulks(&["message", channel, "x"]));
+        assert_eq!(next_message(&mut subscriber), bulks(&["message", channel, "x"]));
     }
-    assert_eq!(change(&mut subscriber, "SUBSCRIBE more", 1), 13);
+    assert_eq!(update_subscriptions(&mut subscriber, "SUBSCRIBE more", 1), 13);
 }
 
 #[test]
-fn a_frozen_node_holds_up_nobody() {
+fn a_frozen_node_does_not_block_publishers() {
     // A request that waited for the frozen node would take five seconds.
     let cluster = Cluster::start_with(3, &["--stall-timeout-ms", "60000", "--request-timeout-ms", "5000"]);
     let mut clients = cluster.clients();
-    assert!(clients.iter_mut().all(|client| change(client, "SUBSCRIBE news", 1) == 1));
+    assert!(clients.iter_mut().all(|client| update_subscriptions(client, "SUBSCRIBE news", 1) == 1));
     let mut publisher = cluster.client(2);
     cluster.nodes[1].freeze();
-    let begun = Instant::now();
+    let started = Instant::now();
     for _ in 0..50 {
         assert_eq!(publisher.run("PUBLISH news x"), Reply::Integer(3));
-        next(&mut clients[0]);
+        next_message(&mut clients[0]);
     }
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     cluster.nodes[1].thaw();
     for _ in 0..50 {
-        assert_eq!(next(&mut clients[1]), bulks(&["message", "news", "x"]), "the frozen node's messages must be queued");
+        assert_eq!(
+            next_message(&mut clients[1]),
+            bulks(&["message", "news", "x"]),
+            "the frozen node's messages must be queued"
+        );
     }
 }
 
 #[test]
-fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
+fn a_resp2_subscriber_may_only_change_its_subscriptions() {
     let cluster = Cluster::start(1);
     let (mut client, mut other) = (cluster.client(0), cluster.client(0));
     // In a single pipeline, each command sees the subscription state left by the previous ones.
@@ -228,7 +238,7 @@ fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
     let mut receive = || client.receive().unwrap();
     assert_eq!(receive(), Reply::Simple("PONG".into()));
     let confirmed =
-        |what, name, count| Reply::Array(vec![Reply::bulk(what), Reply::bulk(name), Reply::Integer(count)]);
+        |kind, name, count| Reply::Array(vec![Reply::bulk(kind), Reply::bulk(name), Reply::Integer(count)]);
     assert_eq!([receive(), receive()], [confirmed("subscribe", "a", 1), confirmed("subscribe", "b", 2)]);
     assert_eq!([receive(), receive()], [bulks(&["pong", ""]), bulks(&["pong", "x"])].map(Reply::Array));
     for name in ["get", "client|id"] {
@@ -240,7 +250,7 @@ fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
     assert_eq!([receive(), receive()], [confirmed("unsubscribe", "a", 1), confirmed("unsubscribe", "b", 0)]);
     assert_eq!([receive(), receive()], [Reply::Simple("PONG".into()), Reply::Null]);
 
-    change(&mut client, "SUBSCRIBE a", 1);
+    update_subscriptions(&mut client, "SUBSCRIBE a", 1);
     let listed = other.run("CLIENT LIST TYPE pubsub").text();
     assert!(listed.contains(" flags=P ") && listed.contains(" sub=1 psub=0 ssub=0 "), "{listed}");
     assert_eq!(other.info("stats", "pubsub_channels"), "1");
@@ -249,7 +259,7 @@ fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
     assert_eq!(client.run("GET k"), Reply::Null);
     // RESP3 distinguishes push messages from replies, so all commands remain allowed.
     client.run("HELLO 3");
-    change(&mut client, "SUBSCRIBE a", 1);
+    update_subscriptions(&mut client, "SUBSCRIBE a", 1);
     assert_eq!(client.run("SET k v"), Reply::ok());
     client.send_raw(b"PUBLISH a x\r\n").unwrap();
     let mut got = [client.receive().unwrap(), client.receive().unwrap()];
@@ -258,46 +268,48 @@ fn a_subscriber_of_resp2_may_only_change_what_it_listens_to() {
 }
 
 #[test]
-fn a_subscriber_that_does_not_read_is_closed_and_the_others_miss_nothing() {
+fn a_slow_subscriber_is_disconnected_and_others_miss_no_message() {
     let limit = "pubsub 4mb 0 0";
     let cluster = Cluster::start_with(2, &["--client-output-buffer-limit", limit]);
     let (mut slow, mut fast) = (cluster.client(0), cluster.client(0));
-    change(&mut slow, "SUBSCRIBE news", 1);
-    change(&mut fast, "SUBSCRIBE news", 1);
+    update_subscriptions(&mut slow, "SUBSCRIBE news", 1);
+    update_subscriptions(&mut fast, "SUBSCRIBE news", 1);
     let mut publisher = cluster.client(1);
     let text = "x".repeat(100_000);
     for _ in 0..600 {
         publisher.run(&format!("PUBLISH news {text}"));
-        assert_eq!(next(&mut fast)[2], Reply::bulk(&text));
+        assert_eq!(next_message(&mut fast)[2], Reply::bulk(&text));
     }
     eventually_equals("the slow subscriber is disconnected", &Reply::Integer(1), || {
         let count = publisher.run("PUBLISH news x");
-        next(&mut fast);
+        next_message(&mut fast);
         count
     });
     cluster.nodes[0].wait_for_log("client-output-buffer-limit");
-    let left = slow.rest().unwrap_or_default();
-    assert!(left.len() < 600 * text.len(), "the slow subscriber must not receive every message");
+    let remaining = slow.rest().unwrap_or_default();
+    assert!(remaining.len() < 600 * text.len(), "the slow subscriber must not receive every message");
 }
 
 #[test]
-fn whatever_is_published_or_listened_to_nothing_breaks() {
+fn channel_names_and_messages_are_binary_safe() {
     let cluster = Cluster::start(2);
     let (mut subscriber, mut publisher) = (cluster.client(0), cluster.client(1));
     let names: [&[u8]; 5] = [b"", b"\r\n$5\r\n", b"\xff\0", b"*", &[b'['; 512]];
     for command in [&b"SUBSCRIBE"[..], b"PSUBSCRIBE", b"SSUBSCRIBE"] {
         subscriber.send_raw(&encode(&[&[command], &names[..]].concat())).unwrap();
-        names.iter().for_each(|name| assert_eq!(next(&mut subscriber)[1], Reply::Bulk(name.to_vec())));
+        names
+            .iter()
+            .for_each(|name| assert_eq!(next_message(&mut subscriber)[1], Reply::Bulk(name.to_vec())));
     }
     for name in names {
         let Reply::Integer(clients) = publisher.call(&[b"PUBLISH", name, name]) else { panic!() };
         for _ in 0..clients {
-            assert_eq!(next(&mut subscriber).last(), Some(&Reply::Bulk(name.to_vec())));
+            assert_eq!(next_message(&mut subscriber).last(), Some(&Reply::Bulk(name.to_vec())));
         }
         assert!(clients >= 2, "{name:?}: the channel and the pattern * must both match");
         assert_eq!(publisher.call(&[b"SPUBLISH", name, b""]), Reply::Integer(1));
         assert_eq!(
-            next(&mut subscriber),
+            next_message(&mut subscriber),
             [&b"smessage"[..], name, b""].map(|part| Reply::Bulk(part.to_vec()))
         );
     }
@@ -316,16 +328,20 @@ fn whatever_is_published_or_listened_to_nothing_breaks() {
 }
 
 #[test]
-fn what_becomes_of_keys_is_told_at_every_node_once() {
+fn keyspace_notifications_from_every_node_arrive_once() {
     let cluster = Cluster::start_with(3, &["--notify-keyspace-events", "KEA"]);
-    let (mut listener, mut clients) = (cluster.client(0), cluster.clients());
-    change(&mut listener, "PSUBSCRIBE __key*__:*", 1);
-    let mut told = |key: &str, events: &[&str]| {
+    let (mut subscriber, mut clients) = (cluster.client(0), cluster.clients());
+    update_subscriptions(&mut subscriber, "PSUBSCRIBE __key*__:*", 1);
+    let mut assert_notified = |key: &str, events: &[&str]| {
         for event in events {
             for (channel, message) in
                 [(format!("__keyspace@0__:{key}"), *event), (format!("__keyevent@0__:{event}"), key)]
             {
-                assert_eq!(next(&mut listener)[2..], bulks(&[&channel, message]), "{event} of {key}");
+                assert_eq!(
+                    next_message(&mut subscriber)[2..],
+                    bulks(&[&channel, message]),
+                    "{event} of {key}"
+                );
             }
         }
     };
@@ -342,22 +358,23 @@ fn what_becomes_of_keys_is_told_at_every_node_once() {
         ("SET brief v PX 300", "brief", &["set", "expire"]),
     ] {
         clients[1].run(line);
-        told(key, events);
+        assert_notified(key, events);
     }
-    told("brief", &["expired"]);
+    assert_notified("brief", &["expired"]);
     clients[2].run("INCR n");
-    told("n", &["incrby"]);
+    assert_notified("n", &["incrby"]);
 }
 
 #[test]
-fn keys_that_expire_are_told_of_however_many_wait_to_be_swept() {
+fn expiry_notifications_do_not_depend_on_the_sweeper_backlog() {
     const KEYS: usize = 12_000;
     let cluster =
         Cluster::start_with(1, &["--notify-keyspace-events", "Ex", "--ttl-sweep-interval", "86400"]);
-    let (mut listener, mut client) = (cluster.client(0), cluster.client(0));
-    change(&mut listener, "SUBSCRIBE __keyevent@0__:expired", 1);
+    let (mut subscriber, mut client) = (cluster.client(0), cluster.client(0));
+    update_subscriptions(&mut subscriber, "SUBSCRIBE __keyevent@0__:expired", 1);
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET {key} v PX 1000")).collect();
-    lines.chunks(500).for_each(|some| drop(client.pipeline(some)));
-    let told: BTreeSet<String> = (0..KEYS).map(|_| next(&mut listener).remove(2).text()).collect();
-    assert_eq!(told.len(), KEYS);
+    lines.chunks(500).for_each(|chunk| drop(client.pipeline(chunk)));
+    let notified: BTreeSet<String> =
+        (0..KEYS).map(|_| next_message(&mut subscriber).remove(2).text()).collect();
+    assert_eq!(notified.len(), KEYS);
 }

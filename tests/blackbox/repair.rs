@@ -7,11 +7,11 @@ use crate::support::{Cluster, Reply, eventually};
 
 /// Runs `gyre repair` with `arguments` against node `index` and returns its JSON output.
 fn repair(cluster: &Cluster, index: usize, arguments: &[&str]) -> Value {
-    cluster.nodes[index].operate_json(&[&["repair"], arguments].concat())
+    cluster.nodes[index].run_cli_json(&[&["repair"], arguments].concat())
 }
 
 #[test]
-fn an_operator_has_replicas_compared_and_sees_that_they_are() {
+fn a_manual_repair_runs_anti_entropy_and_reports_its_completion() {
     // Periodic anti-entropy is disabled.
     let cluster = Cluster::start_with(3, &["--repair-interval", "0"]);
     let mut client = cluster.client(0);
@@ -40,12 +40,12 @@ fn an_operator_has_replicas_compared_and_sees_that_they_are() {
     repair(&cluster, 0, &[]);
     let more: u64 = (0..3).map(|index| completed(&repair(&cluster, index, &["status"]))).sum();
     assert!(more >= all + 3 + 2, "{more} after {all}");
-    let text = String::from_utf8(cluster.nodes[0].operate(&["repair", "status"]).stdout).unwrap();
+    let text = String::from_utf8(cluster.nodes[0].run_cli(&["repair", "status"]).stdout).unwrap();
     assert!(text.contains("on request only") && text.contains("16384"), "{text}");
 }
 
 #[test]
-fn what_cannot_be_compared_is_refused() {
+fn invalid_repair_arguments_are_rejected() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     for (line, error) in [
@@ -58,6 +58,7 @@ fn what_cannot_be_compared_is_refused() {
     }
     // A single node has no peers to repair with.
     assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
-    let status = eventually("the repair status is available", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));
+    let status =
+        eventually("the repair status is available", || Ok::<Reply, ()>(client.run("GYRE REPAIR STATUS")));
     assert_eq!(status.field("oldest-unverified-seconds"), Some(&Reply::Null));
 }

@@ -80,7 +80,9 @@ fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
         // The PING cannot begin, and must not keep the node from noticing the disconnect.
         let requests = [encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
         client.send_raw(&requests).unwrap();
-        eventually_equals("the script is running", &Some(sha1hex(ENDLESS.as_bytes())), || running(&mut observer));
+        eventually_equals("the script is running", &Some(sha1hex(ENDLESS.as_bytes())), || {
+            running(&mut observer)
+        });
         drop(client);
         assert_eq!(eval(&mut observer, "return redis.call('GET', KEYS[1])", "k"), Reply::Null);
         assert_eq!(running(&mut observer), None);

@@ -6,30 +6,30 @@ use crate::support::cluster::seeds;
 use crate::support::{Client, Cluster, Node, Reply, eventually_equals};
 
 #[test]
-fn a_password_is_asked_first() {
+fn commands_require_the_password() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--requirepass", "open sesame"]);
-    let mut client = node.client_soon();
-    let refusal = Reply::Error("NOAUTH Authentication required.".into());
+    let mut client = node.client_when_ready();
+    let expected_error = Reply::Error("NOAUTH Authentication required.".into());
     for line in ["GET k", "SET k v", "PING", "CLUSTER INFO", "CONFIG GET requirepass", "FLUSHALL"] {
-        assert_eq!(client.run(line), refusal, "{line}");
+        assert_eq!(client.run(line), expected_error, "{line}");
     }
     let wrong = client.run("AUTH sesame");
     assert!(wrong.error().starts_with("WRONGPASS "), "{wrong:?}");
-    assert_eq!(client.run("GET k"), refusal);
+    assert_eq!(client.run("GET k"), expected_error);
     assert_eq!(client.call(&[b"AUTH", b"open sesame"]), Reply::ok());
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k v"));
     assert_eq!(client.run("GET k"), Reply::bulk("v"));
     // A new connection starts unauthenticated, and HELLO can authenticate it too.
     let mut other = node.client();
-    assert_eq!(other.run("GET k"), refusal);
+    assert_eq!(other.run("GET k"), expected_error);
     other.call(&[b"HELLO", b"2", b"AUTH", b"default", b"open sesame"]).array();
     assert_eq!(other.run("GET k"), Reply::bulk("v"));
 }
 
 /// A non-loopback address of this machine, if it has one.
-fn outer_address() -> Option<std::net::IpAddr> {
+fn non_loopback_address() -> Option<std::net::IpAddr> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).unwrap();
     // Sends nothing: it only picks the local address of the route.
     socket.connect(("198.51.100.1", 9)).ok()?;
@@ -37,56 +37,56 @@ fn outer_address() -> Option<std::net::IpAddr> {
 }
 
 #[test]
-fn protected_mode_turns_strangers_away_with_an_explanation() {
-    let Some(address) = outer_address() else {
+fn protected_mode_rejects_remote_clients_with_an_explanation() {
+    let Some(address) = non_loopback_address() else {
         eprintln!("skipped: this machine has only a loopback address");
         return;
     };
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     node.start(&["--bind", "0.0.0.0"]);
-    let mut local = node.client_soon();
-    let outer = SocketAddr::new(address, node.port);
-    let told = Client::try_connect(outer).unwrap().rest().unwrap();
-    let told = String::from_utf8(told).unwrap();
+    let mut local = node.client_when_ready();
+    let remote = SocketAddr::new(address, node.port);
+    let reply = Client::try_connect(remote).unwrap().rest().unwrap();
+    let reply = String::from_utf8(reply).unwrap();
     assert!(
-        told.starts_with("-DENIED Gyre is running in protected mode") && told.ends_with("\r\n"),
-        "{told}"
+        reply.starts_with("-DENIED Gyre is running in protected mode") && reply.ends_with("\r\n"),
+        "{reply}"
     );
     assert_eq!(local.run("CONFIG SET protected-mode no"), Reply::ok());
-    assert_eq!(Client::try_connect(outer).unwrap().run("PING"), Reply::Simple("PONG".into()));
+    assert_eq!(Client::try_connect(remote).unwrap().run("PING"), Reply::Simple("PONG".into()));
 }
 
 #[test]
-fn nodes_with_one_secret_form_a_cluster_and_others_stay_out() {
+fn only_nodes_with_the_cluster_secret_can_join() {
     let mut cluster = Cluster::start_with(2, &["--cluster-secret", "right"]);
     assert_eq!(cluster.client(0).run("SET k v"), Reply::ok());
-    assert_stays_out(
+    assert_cannot_join(
         &mut cluster,
         &["--cluster-secret", "wrong"],
         "the peer does not know our cluster secret",
     );
-    assert_stays_out(&mut cluster, &[], "the peer does not know our cluster secret");
+    assert_cannot_join(&mut cluster, &[], "the peer does not know our cluster secret");
 }
 
 #[test]
-fn nodes_of_another_cluster_name_stay_out() {
+fn a_node_with_another_cluster_name_cannot_join() {
     let mut cluster = Cluster::start_with(2, &["--cluster-name", "ours"]);
-    assert_stays_out(&mut cluster, &["--cluster-name", "theirs"], "this node to \"theirs\"");
+    assert_cannot_join(&mut cluster, &["--cluster-name", "theirs"], "this node to \"theirs\"");
 }
 
 /// Asserts that a node with `flags` and the cluster's seeds is rejected: it logs `reason`, serves no
 /// requests, and does not become a member.
-fn assert_stays_out(cluster: &mut Cluster, flags: &[&str], reason: &str) {
+fn assert_cannot_join(cluster: &mut Cluster, flags: &[&str], reason: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let mut stranger = Node::new(dir.path(), "stranger");
-    stranger.start(&[&["--seeds", &seeds(&cluster.nodes)], flags].concat());
-    let mut client = stranger.client_before_ready();
-    stranger.wait_for_log(reason);
-    assert!(stranger.cluster_info().unwrap_err().contains("has not formed"));
-    let refused = client.run("GET k");
-    assert!(refused.error().starts_with("UNAVAILABLE"), "{refused:?}");
-    cluster.wait_formed();
+    let mut outsider = Node::new(dir.path(), "stranger");
+    outsider.start(&[&["--seeds", &seeds(&cluster.nodes)], flags].concat());
+    let mut client = outsider.client_before_ready();
+    outsider.wait_for_log(reason);
+    assert!(outsider.cluster_info().unwrap_err().contains("has not formed"));
+    let rejected = client.run("GET k");
+    assert!(rejected.error().starts_with("UNAVAILABLE"), "{rejected:?}");
+    cluster.wait_until_ready();
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_web_page_cannot_run_commands() {
         let mut node = Node::new(dir.path(), &format!("node{password}"));
         let flags = ["--requirepass", password];
         node.start(if password.is_empty() { &[] } else { &flags });
-        let mut client = node.client_soon();
+        let mut client = node.client_when_ready();
         if !password.is_empty() {
             client.run(&format!("AUTH {password}"));
         }

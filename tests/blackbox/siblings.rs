@@ -1,12 +1,12 @@
 //! `VC.GET`, `VC.SET` and `VC.DEL`: replies, errors, other commands on keys with siblings, and node crashes.
 
-use crate::support::cart::{Happening, Side, Stage, play};
+use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
 use crate::support::{Client, Cluster, Reply};
 
 /// Returns the causal context and the sibling values of a key.
 fn get(client: &mut Client, key: &str) -> (String, Vec<String>) {
-    let [context, values] =
-        <[Reply; 2]>::try_from(client.run(&format!("VC.GET {key}")).array()).expect("the reply has a context and values");
+    let [context, values] = <[Reply; 2]>::try_from(client.run(&format!("VC.GET {key}")).array())
+        .expect("the reply has a context and values");
     (context.text(), values.array().into_iter().map(Reply::text).collect())
 }
 
@@ -34,7 +34,7 @@ fn writes_with_a_context_are_rejected_in_transactions_and_scripts() {
 }
 
 #[test]
-fn values_stand_side_by_side_until_a_context_has_seen_them() {
+fn siblings_coexist_until_a_context_covers_them() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     assert_eq!(get(&mut clients[0], "k"), (String::new(), vec![]));
@@ -55,16 +55,18 @@ fn values_stand_side_by_side_until_a_context_has_seen_them() {
 }
 
 #[test]
-fn values_expire_each_by_itself() {
+fn siblings_expire_independently() {
     let cluster = Cluster::start(3);
     let client = &mut cluster.client(0);
     assert_eq!(client.call(&[b"VC.SET", b"k", b"", b"soon", b"PX", b"300"]), Reply::ok());
     assert_eq!(client.call(&[b"vc.set", b"k", b"", b"later", b"ex", b"1000"]), Reply::ok());
     let ttl = client.run("TTL k").integer();
     assert!((990..=1000).contains(&ttl), "{ttl}");
-    crate::support::eventually_equals("the sibling with the short TTL expires", &vec!["later".to_string()], || {
-        get(&mut cluster.client(1), "k").1
-    });
+    crate::support::eventually_equals(
+        "the sibling with the short TTL expires",
+        &vec!["later".to_string()],
+        || get(&mut cluster.client(1), "k").1,
+    );
     for (arguments, text) in [
         (&["VC.SET", "k", "", "v", "EX", "0"][..], "ERR invalid expire time in 'vc.set' command"),
         (&["VC.SET", "k", "", "v", "NX"], "ERR syntax error"),
@@ -78,33 +80,33 @@ fn values_expire_each_by_itself() {
 }
 
 #[test]
-fn a_context_that_is_not_this_keys_is_refused_by_name() {
+fn an_invalid_or_foreign_context_is_rejected_with_a_specific_error() {
     let cluster = Cluster::start(3);
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");
     let (context, _) = get(client, "k");
-    let damaged = "BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster";
+    let corrupted = "BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster";
     let foreign = "BADCONTEXT the context belongs to another key or database";
     let last = if context.ends_with('A') { "Q" } else { "A" };
-    let bent = format!("{}{last}", &context[..context.len() - 1]);
-    for context in ["x", "not a context", &context[..20], &bent, &"A".repeat(100_000)] {
-        assert_eq!(error(client, &["VC.SET", "k", context, "v"]), damaged, "{context:?}");
-        assert_eq!(error(client, &["VC.DEL", "k", context]), damaged, "{context:?}");
+    let tampered = format!("{}{last}", &context[..context.len() - 1]);
+    for context in ["x", "not a context", &context[..20], &tampered, &"A".repeat(100_000)] {
+        assert_eq!(error(client, &["VC.SET", "k", context, "v"]), corrupted, "{context:?}");
+        assert_eq!(error(client, &["VC.DEL", "k", context]), corrupted, "{context:?}");
     }
     assert_eq!(error(client, &["VC.SET", "other", &context, "v"]), foreign);
     client.run("SELECT 1");
     assert_eq!(error(client, &["VC.SET", "k", &context, "v"]), foreign);
     let elsewhere = Cluster::start(1);
-    let stranger = &mut elsewhere.client(0);
-    assert_eq!(error(stranger, &["VC.SET", "k", &context, "v"]), damaged);
+    let outsider = &mut elsewhere.client(0);
+    assert_eq!(error(outsider, &["VC.SET", "k", &context, "v"]), corrupted);
     let long = vec![b'x'; (8 << 20) + 1];
-    let reply = stranger.call(&[b"VC.SET", b"k", b"", &long]);
+    let reply = outsider.call(&[b"VC.SET", b"k", b"", &long]);
     assert_eq!(reply.error(), "ERR value exceeds the maximum size of a sibling (8 MiB)");
     assert_eq!(get(client, "k").1, Vec::<String>::new(), "database 1 has no such key");
 }
 
 #[test]
-fn plain_commands_take_the_newest_value_and_replace_all() {
+fn plain_commands_read_the_newest_sibling_and_replace_all_siblings() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     let client = &mut clients[0];
@@ -129,7 +131,7 @@ fn plain_commands_take_the_newest_value_and_replace_all() {
         assert_eq!(client.run(command), reply, "{command}");
     }
     assert_eq!(get(client, "k").1, ["20", "10"], "reads must not change the siblings");
-    for (command, reply, left) in [
+    for (command, reply, remaining) in [
         ("SET k plain", Reply::ok(), Some("plain")),
         ("DEL k", Reply::Integer(1), None),
         ("GETDEL k", Reply::bulk("20"), None),
@@ -141,11 +143,11 @@ fn plain_commands_take_the_newest_value_and_replace_all() {
         fill(client);
         let (context, _) = get(client, "k");
         assert_eq!(client.run(command), reply, "{command}");
-        assert_eq!(get(client, "k").1, left.into_iter().collect::<Vec<_>>(), "{command}");
+        assert_eq!(get(client, "k").1, remaining.into_iter().collect::<Vec<_>>(), "{command}");
         set(client, "k", &context, "late");
-        let seen = get(client, "k").1;
-        let beside: Vec<&str> = ["late"].into_iter().chain(left).collect();
-        assert_eq!(seen, beside, "after {command} the old context must not cover the new value");
+        let values = get(client, "k").1;
+        let expected: Vec<&str> = ["late"].into_iter().chain(remaining).collect();
+        assert_eq!(values, expected, "after {command} the old context must not cover the new value");
     }
     fill(client);
     assert_eq!(client.run("RENAME k moved"), Reply::ok());
@@ -156,7 +158,7 @@ fn plain_commands_take_the_newest_value_and_replace_all() {
 }
 
 #[test]
-fn a_plain_value_is_replaced_by_who_has_seen_it_and_stands_beside_otherwise() {
+fn a_plain_value_becomes_a_sibling_unless_the_context_covers_it() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     clients[0].run("SET k plain");
@@ -177,22 +179,22 @@ fn a_plain_value_is_replaced_by_who_has_seen_it_and_stands_beside_otherwise() {
 }
 
 #[test]
-fn the_reply_has_one_shape_in_both_protocols_and_the_table_describes_the_commands() {
+fn replies_match_in_resp2_and_resp3_and_the_command_table_lists_the_commands() {
     let cluster = Cluster::start(1);
     let client = &mut cluster.client(0);
     set(client, "k", "", "v");
-    let two = client.run("VC.GET k");
+    let resp2_reply = client.run("VC.GET k");
     client.send_raw(b"HELLO 3\r\n").unwrap();
     // Skip the reply to HELLO, a map, by reading up to the PONG.
-    let mut ask = || client.send_raw(b"PING\r\nVC.GET k\r\n").unwrap();
-    ask();
+    let mut send_requests = || client.send_raw(b"PING\r\nVC.GET k\r\n").unwrap();
+    send_requests();
     loop {
         match client.receive() {
             Ok(Reply::Simple(text)) if text == "PONG" => break,
             _ => {}
         }
     }
-    assert_eq!(client.receive().unwrap(), two);
+    assert_eq!(client.receive().unwrap(), resp2_reply);
     let client = &mut cluster.client(0);
     assert_eq!(client.run("COMMAND GETKEYS VC.SET k c v"), Reply::Array(vec![Reply::bulk("k")]));
     let docs = client.run("COMMAND DOCS vc.set vc.get vc.del").array();
@@ -203,13 +205,13 @@ fn the_reply_has_one_shape_in_both_protocols_and_the_table_describes_the_command
 
 /// Emulates a network partition by killing processes: only one side runs at a time, so neither sees the
 /// other's writes.
-struct Killed {
+struct EmulatedPartition {
     cluster: Cluster,
-    is_broken: bool,
+    is_partitioned: bool,
     side: Side,
 }
 
-impl Killed {
+impl EmulatedPartition {
     fn switch(&mut self, side: Side) {
         let (up, down): (&[usize], &[usize]) = match side {
             Side::Client => (&[0, 1, 2], &[]),
@@ -224,33 +226,33 @@ impl Killed {
         for node in up {
             if !self.cluster.nodes[*node].is_running() {
                 self.cluster.nodes[*node].restart();
-                self.cluster.nodes[*node].client_soon();
+                self.cluster.nodes[*node].client_when_ready();
             }
         }
         match side {
-            Side::Client => self.cluster.wait_formed(),
-            _ => self.cluster.wait_noticed(down),
+            Side::Client => self.cluster.wait_until_ready(),
+            _ => self.cluster.wait_until_marked_down(down),
         }
         self.side = side;
     }
 }
 
-impl Stage for Killed {
+impl CartCluster for EmulatedPartition {
     fn client(&mut self, side: Side) -> Client {
-        if self.is_broken && side != self.side {
+        if self.is_partitioned && side != self.side {
             self.switch(side);
         }
         let mut client = self.cluster.client(if side == Side::Right { 1 } else { 0 });
-        if self.is_broken {
+        if self.is_partitioned {
             // A single node cannot form a quorum of three replicas.
             assert_eq!(client.run("CONSISTENCY ONE"), Reply::ok());
         }
         client
     }
 
-    fn happens(&mut self, happening: Happening) {
-        self.is_broken = happening == Happening::Breaks;
-        if !self.is_broken {
+    fn apply_event(&mut self, event: NetworkEvent) {
+        self.is_partitioned = event == NetworkEvent::Partition;
+        if !self.is_partitioned {
             self.switch(Side::Client);
         }
     }
@@ -259,11 +261,11 @@ impl Stage for Killed {
 #[test]
 fn the_shopping_cart_of_the_documentation_loses_nothing() {
     let cluster = Cluster::start(3);
-    play(&mut Killed { cluster, is_broken: false, side: Side::Client });
+    run_cart_example(&mut EmulatedPartition { cluster, is_partitioned: false, side: Side::Client });
 }
 
 #[test]
-fn siblings_survive_a_restart_of_all_nodes_and_old_contexts_stay_good() {
+fn siblings_survive_a_restart_of_all_nodes_and_old_contexts_remain_valid() {
     let mut cluster = Cluster::start(3);
     set(&mut cluster.client(0), "k", "", "a");
     set(&mut cluster.client(1), "k", "", "b");
@@ -274,7 +276,7 @@ fn siblings_survive_a_restart_of_all_nodes_and_old_contexts_stay_good() {
     for node in &mut cluster.nodes {
         node.restart();
     }
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let client = &mut cluster.client(1);
     assert_eq!(get(client, "k"), before);
     assert_eq!(set(client, "k", &before.0, "merged"), Reply::ok());

@@ -7,167 +7,169 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::support::certificates::{Authority, Pair, TlsClient, certificates, text};
+use crate::support::certificates::{
+    CertificateAuthority, CertificateFiles, TlsClient, certificates, path_text,
+};
 use crate::support::cluster::seeds;
 use crate::support::{Client, Node, Reply, eventually, eventually_equals, node, ports};
 
 /// A node that serves TLS on `port`, with the credentials that its clients need.
-struct Secured {
+struct TlsNode {
     node: Node,
     port: u16,
-    authority: Authority,
-    own: Pair,
+    authority: CertificateAuthority,
+    node_identity: CertificateFiles,
     // Declared after the node, so that it is dropped after it.
     _dir: tempfile::TempDir,
 }
 
-impl Secured {
+impl TlsNode {
     /// Starts a node with the TLS flags plus `flags`.
-    fn start(flags: &[&str]) -> Secured {
+    fn start(flags: &[&str]) -> TlsNode {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(dir.path().join("ca"));
-        let own = authority.issue("node");
+        let authority = CertificateAuthority::new(dir.path().join("ca"));
+        let node_identity = authority.issue("node");
         let (mut node, port) = (Node::new(dir.path(), "node"), ports::free());
-        let (certificates, tls_port) = (authority.flags(&own), port.to_string());
+        let (certificates, tls_port) = (authority.flags(&node_identity), port.to_string());
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();
         node.start(&[&certificates, flags, &["--tls-port", &tls_port]].concat());
-        let secured = Secured { node, port, authority, own, _dir: dir };
-        eventually("the node accepts TLS clients", || secured.ask(Some(&secured.own)));
-        secured
+        let server = TlsNode { node, port, authority, node_identity, _dir: dir };
+        eventually("the node accepts TLS clients", || server.ping(Some(&server.node_identity)));
+        server
     }
 
     /// Returns the reply to PING for a client that presents the given certificate, if any.
-    fn ask(&self, pair: Option<&Pair>) -> Result<String, String> {
-        let ask = || TlsClient::connect(self.port, &self.authority, pair)?.ask("PING");
-        ask().map_err(|error| error.to_string())
+    fn ping(&self, identity: Option<&CertificateFiles>) -> Result<String, String> {
+        let ping = || TlsClient::connect(self.port, &self.authority, identity)?.request("PING");
+        ping().map_err(|error| error.to_string())
     }
 }
 
 #[test]
 fn clients_need_a_certificate_unless_it_is_optional() {
-    let secured = Secured::start(&["--tls-auth-clients", "yes"]);
-    let other = Authority::new(secured.authority.file().with_file_name("other"));
-    let (foreign, expired) = (other.issue("foreign"), secured.authority.issue_until("expired", 2020));
+    let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
+    let other = CertificateAuthority::new(server.authority.file().with_file_name("other"));
+    let (foreign, expired) = (other.issue("foreign"), server.authority.issue_until("expired", 2020));
     let pong = Ok("+PONG".to_string());
-    assert!(secured.ask(None).is_err_and(|error| error.contains("CertificateRequired")));
-    secured.node.wait_for_log("peer sent no certificates");
-    assert_eq!(secured.ask(Some(&secured.authority.issue("client"))), pong);
+    assert!(server.ping(None).is_err_and(|error| error.contains("CertificateRequired")));
+    server.node.wait_for_log("peer sent no certificates");
+    assert_eq!(server.ping(Some(&server.authority.issue("client"))), pong);
     let set = |value: &str| {
-        let mut client = TlsClient::connect(secured.port, &secured.authority, Some(&secured.own)).unwrap();
-        assert_eq!(client.ask(&format!("CONFIG SET tls-auth-clients {value}")).unwrap(), "+OK");
+        let mut client =
+            TlsClient::connect(server.port, &server.authority, Some(&server.node_identity)).unwrap();
+        assert_eq!(client.request(&format!("CONFIG SET tls-auth-clients {value}")).unwrap(), "+OK");
     };
-    for asked in ["yes", "optional"] {
-        set(asked);
-        assert!(secured.ask(Some(&expired)).is_err_and(|error| error.contains("CertificateExpired")));
-        assert!(secured.ask(Some(&foreign)).is_err_and(|error| error.contains("fatal alert")));
+    for mode in ["yes", "optional"] {
+        set(mode);
+        assert!(server.ping(Some(&expired)).is_err_and(|error| error.contains("CertificateExpired")));
+        assert!(server.ping(Some(&foreign)).is_err_and(|error| error.contains("fatal alert")));
     }
-    assert_eq!(secured.ask(None), pong, "a client certificate is optional");
+    assert_eq!(server.ping(None), pong, "a client certificate is optional");
     set("no");
-    assert_eq!(secured.ask(Some(&foreign)), pong, "the server requests no client certificate");
+    assert_eq!(server.ping(Some(&foreign)), pong, "the server requests no client certificate");
 }
 
 #[test]
-fn who_does_not_finish_a_handshake_is_sent_away_and_keeps_nobody_waiting() {
-    let secured = Secured::start(&["--tls-auth-clients", "no", "--maxclients", "20"]);
+fn an_unfinished_handshake_times_out_and_blocks_no_other_client() {
+    let server = TlsNode::start(&["--tls-auth-clients", "no", "--maxclients", "20"]);
     let mut slow: Vec<TcpStream> =
-        (0..10).map(|_| TcpStream::connect(("127.0.0.1", secured.port)).unwrap()).collect();
+        (0..10).map(|_| TcpStream::connect(("127.0.0.1", server.port)).unwrap()).collect();
     // The beginning of a ClientHello.
     slow.iter_mut().for_each(|client| client.write_all(&[22, 3, 1, 2, 0, 1]).unwrap());
-    assert_eq!(secured.ask(None).unwrap(), "+PONG");
-    let mut plain = Client::connect(secured.port);
+    assert_eq!(server.ping(None).unwrap(), "+PONG");
+    let mut plain = Client::connect(server.port);
     plain.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
     let alert = plain.rest().unwrap();
     assert!(alert.first() == Some(&21), "expected a TLS alert, got {alert:?}");
-    secured.node.wait_for_log("the other side does not use TLS");
+    server.node.wait_for_log("the other side does not use TLS");
     for mut client in slow {
         client.set_read_timeout(Some(Duration::from_secs(40))).unwrap();
         // Expect EOF, or a reset because the server did not read all the input.
         assert_eq!(client.read(&mut [0]).unwrap_or(0), 0);
     }
-    secured.node.wait_for_log("the handshake took longer than 10 s");
-    assert_eq!(secured.ask(None).unwrap(), "+PONG");
+    server.node.wait_for_log("the handshake took longer than 10 s");
+    assert_eq!(server.ping(None).unwrap(), "+PONG");
 }
 
 #[test]
-fn long_values_and_pipelines_pass() {
-    let secured = Secured::start(&["--tls-auth-clients", "no"]);
-    let connect = || TlsClient::connect(secured.port, &secured.authority, None).unwrap();
+fn large_values_and_pipelines_work_over_tls() {
+    let server = TlsNode::start(&["--tls-auth-clients", "no"]);
+    let connect = || TlsClient::connect(server.port, &server.authority, None).unwrap();
     let value = "0123456789abcdef".repeat(1 << 20);
     let set = format!("*3\r\n$3\r\nSET\r\n$4\r\nlong\r\n${}\r\n{value}", value.len());
-    eventually_equals("the value is written", &"+OK".to_string(), || connect().ask(&set).unwrap());
+    eventually_equals("the value is written", &"+OK".to_string(), || connect().request(&set).unwrap());
     // The replies exceed all intermediate buffers, and the client reads them only after sending all requests.
-    let answer = connect().rest_after(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
+    let response = connect().request_until_close(&format!("{}QUIT\r\n", "GET long\r\n".repeat(5))).unwrap();
     let reply = format!("${}\r\n{value}\r\n", value.len());
-    assert!(answer == format!("{}+OK\r\n", reply.repeat(5)), "{} bytes", answer.len());
+    assert!(response == format!("{}+OK\r\n", reply.repeat(5)), "{} bytes", response.len());
 }
 
 #[test]
 fn certificates_are_renewed_under_load() {
-    let secured = Secured::start(&["--tls-auth-clients", "yes"]);
-    let client = secured.authority.issue("client");
-    let connect = || TlsClient::connect(secured.port, &secured.authority, Some(&client)).unwrap();
-    let (is_over, answered) = (AtomicBool::new(false), AtomicU64::new(0));
-    let shown_becomes = |pair: &Pair| {
-        let new = certificates(&pair.cert).remove(0);
-        eventually(
-            "the server presents the new certificate",
-            || if connect().shown() == new { Ok(()) } else { Err(()) },
-        );
+    let server = TlsNode::start(&["--tls-auth-clients", "yes"]);
+    let client = server.authority.issue("client");
+    let connect = || TlsClient::connect(server.port, &server.authority, Some(&client)).unwrap();
+    let (is_done, reply_count) = (AtomicBool::new(false), AtomicU64::new(0));
+    let wait_for_certificate = |identity: &CertificateFiles| {
+        let new = certificates(&identity.cert).remove(0);
+        eventually("the server presents the new certificate", || {
+            if connect().server_certificate() == new { Ok(()) } else { Err(()) }
+        });
     };
     thread::scope(|scope| {
         // One long-lived connection and many short-lived ones.
         scope.spawn(|| {
-            let mut lasting = connect();
-            while !is_over.load(Ordering::Relaxed) {
-                assert_eq!(lasting.ask("INCR n").unwrap().get(..1), Some(":"));
-                assert_eq!(connect().ask("PING").unwrap(), "+PONG");
-                answered.fetch_add(1, Ordering::Relaxed);
+            let mut long_lived = connect();
+            while !is_done.load(Ordering::Relaxed) {
+                assert_eq!(long_lived.request("INCR n").unwrap().get(..1), Some(":"));
+                assert_eq!(connect().request("PING").unwrap(), "+PONG");
+                reply_count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let first = connect().shown();
-        let renewed = secured.authority.issue("node");
+        let first = connect().server_certificate();
+        let renewed = server.authority.issue("node");
         assert_ne!(first, certificates(&renewed.cert)[0]);
-        shown_becomes(&renewed);
-        secured.node.wait_for_log("reloaded the TLS certificates");
+        wait_for_certificate(&renewed);
+        server.node.wait_for_log("reloaded the TLS certificates");
         // An invalid file is ignored.
         let good = fs::read(&renewed.cert).unwrap();
         fs::write(&renewed.cert, "no certificate").unwrap();
-        secured.node.wait_for_log("cannot load the changed TLS certificates: the previous ones remain in use");
-        let before = answered.load(Ordering::Relaxed);
+        server.node.wait_for_log("cannot load the changed TLS certificates: the previous ones remain in use");
+        let before = reply_count.load(Ordering::Relaxed);
         eventually("clients are served", || {
-            if answered.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
+            if reply_count.load(Ordering::Relaxed) > before + 10 { Ok(()) } else { Err(()) }
         });
         fs::write(&renewed.cert, good).unwrap();
         // Switching files with CONFIG SET is atomic.
-        let other = secured.authority.issue("other");
-        let (cert, key) = (text(&other.cert), text(&other.key));
-        let refusal = connect().ask(&format!("CONFIG SET tls-cert-file {cert}")).unwrap();
-        assert!(refusal.starts_with("-ERR CONFIG SET failed"), "{refusal}");
-        assert_eq!(connect().shown(), certificates(&renewed.cert)[0]);
+        let other = server.authority.issue("other");
+        let (cert, key) = (path_text(&other.cert), path_text(&other.key));
+        let error = connect().request(&format!("CONFIG SET tls-cert-file {cert}")).unwrap();
+        assert!(error.starts_with("-ERR CONFIG SET failed"), "{error}");
+        assert_eq!(connect().server_certificate(), certificates(&renewed.cert)[0]);
         let both = format!("CONFIG SET tls-cert-file {cert} tls-key-file {key}");
-        assert_eq!(connect().ask(&both).unwrap(), "+OK");
-        assert_eq!(connect().shown(), certificates(&other.cert)[0]);
-        is_over.store(true, Ordering::Relaxed);
+        assert_eq!(connect().request(&both).unwrap(), "+OK");
+        assert_eq!(connect().server_certificate(), certificates(&other.cert)[0]);
+        is_done.store(true, Ordering::Relaxed);
     });
 }
 
 #[test]
-fn links_between_nodes_need_a_certificate_of_the_ca() {
+fn peer_links_require_a_certificate_from_the_ca() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new(dir.path().join("ca"));
+    let authority = CertificateAuthority::new(dir.path().join("ca"));
     let mut nodes: Vec<Node> = (0..3).map(|index| Node::new(dir.path(), &format!("node{index}"))).collect();
     let seeds = seeds(&nodes);
     let flags = ["--seeds", &seeds, "--tls-cluster", "yes"];
     for (index, node) in nodes.iter_mut().enumerate() {
         // Plaintext clients are served alongside TLS clients.
-        let (own, tls_port) = (authority.issue(&format!("node{index}")), ports::free().to_string());
-        let certificates = authority.flags(&own);
+        let (node_identity, tls_port) = (authority.issue(&format!("node{index}")), ports::free().to_string());
+        let certificates = authority.flags(&node_identity);
         let certificates: Vec<&str> = certificates.iter().map(String::as_str).collect();
         node.start(&[&certificates, &flags[..], &["--tls-port", &tls_port]].concat());
     }
     let formed = ("ok".to_string(), 3);
     for node in &mut nodes {
-        node.client_soon();
+        node.client_when_ready();
         eventually_equals("the cluster forms", &Ok(formed.clone()), || node.cluster_info());
     }
     let mut client = nodes[0].client();
@@ -175,52 +177,54 @@ fn links_between_nodes_need_a_certificate_of_the_ca() {
     eventually_equals("the value is written", &Reply::ok(), || client.run(&format!("SET long {value}")));
     assert!(nodes.iter().all(|node| node.client().run("GET long") == Reply::bulk(&value)));
 
-    let other = Authority::new(dir.path().join("other"));
+    let other = CertificateAuthority::new(dir.path().join("other"));
     let expired = authority.issue_until("expired", 2020);
-    let strangers: [(&str, Vec<String>, &str); 3] = [
+    let outsiders: [(&str, Vec<String>, &str); 3] = [
         ("plain", Vec::new(), "cannot connect to a peer yet"),
         ("foreign", other.flags(&other.issue("foreign")), "invalid peer certificate"),
         ("expired", authority.flags(&expired), "CertificateExpired"),
     ];
-    for (name, certificates, reason) in strangers {
-        let mut stranger = Node::new(dir.path(), name);
+    for (name, certificates, reason) in outsiders {
+        let mut outsider = Node::new(dir.path(), name);
         let mut flags = vec!["--seeds", &seeds];
         if !certificates.is_empty() {
             flags.extend(["--tls-cluster", "yes"]);
         }
         flags.extend(certificates.iter().map(String::as_str));
-        stranger.start(&flags);
-        let mut client = stranger.client_before_ready();
-        stranger.wait_for_log(reason);
-        let refused = client.run("GET long");
-        assert!(refused.error().starts_with("UNAVAILABLE"), "{name}: {refused:?}");
+        outsider.start(&flags);
+        let mut client = outsider.client_before_ready();
+        outsider.wait_for_log(reason);
+        let rejected = client.run("GET long");
+        assert!(rejected.error().starts_with("UNAVAILABLE"), "{name}: {rejected:?}");
         assert_eq!(nodes[0].cluster_info(), Ok(formed.clone()), "{name}");
     }
 }
 
 #[test]
-fn http_is_served_by_tls_too() {
+fn http_is_served_over_tls() {
     let http_port = ports::free();
-    let secured =
-        Secured::start(&["--tls-auth-clients", "optional", "--tls-http-port", &http_port.to_string()]);
-    let ask = |request: &str| {
-        let client = TlsClient::connect(http_port, &secured.authority, None).unwrap();
-        client.rest_after(&format!("{request}\r\nHost: localhost\r\nConnection: close\r\n\r\n")).unwrap()
+    let server =
+        TlsNode::start(&["--tls-auth-clients", "optional", "--tls-http-port", &http_port.to_string()]);
+    let request = |request_line: &str| {
+        let client = TlsClient::connect(http_port, &server.authority, None).unwrap();
+        client
+            .request_until_close(&format!("{request_line}\r\nHost: localhost\r\nConnection: close\r\n\r\n"))
+            .unwrap()
     };
     eventually("the node is healthy", || {
-        let answer = ask("GET /healthz HTTP/1.1");
-        if answer.starts_with("HTTP/1.1 200 ") { Ok(()) } else { Err(answer) }
+        let response = request("GET /healthz HTTP/1.1");
+        if response.starts_with("HTTP/1.1 200 ") { Ok(()) } else { Err(response) }
     });
-    assert!(ask("GET /metrics HTTP/1.1").contains("\ngyre_"));
-    assert!(ask("GET /kv/none HTTP/1.1").starts_with("HTTP/1.1 404 "));
+    assert!(request("GET /metrics HTTP/1.1").contains("\ngyre_"));
+    assert!(request("GET /kv/none HTTP/1.1").starts_with("HTTP/1.1 404 "));
 }
 
 #[test]
-fn tls_without_its_files_stops_the_start() {
+fn missing_or_mismatched_tls_files_prevent_startup() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new(dir.path().join("ca"));
+    let authority = CertificateAuthority::new(dir.path().join("ca"));
     let (one, other) = (authority.issue("one"), authority.issue("other"));
-    let refusal = |flags: &[String]| {
+    let startup_error = |flags: &[String]| {
         let ports = [ports::free(), ports::free(), ports::free()].map(|port| port.to_string());
         let mut command = node::gyre();
         command.args(["server", "--port", &ports[0], "--peer-port", &ports[1], "--tls-port", &ports[2]]);
@@ -229,13 +233,13 @@ fn tls_without_its_files_stops_the_start() {
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()
     };
-    assert!(refusal(&[]).contains("TLS needs tls-cert-file"));
+    assert!(startup_error(&[]).contains("TLS needs tls-cert-file"));
     let without_ca = &authority.flags(&one)[..4];
-    assert!(refusal(without_ca).contains("TLS needs tls-ca-cert-file, or tls-auth-clients no"));
-    let mixed = Pair { cert: one.cert.clone(), key: other.key };
-    let text = refusal(&authority.flags(&mixed));
+    assert!(startup_error(without_ca).contains("TLS needs tls-ca-cert-file, or tls-auth-clients no"));
+    let mixed = CertificateFiles { cert: one.cert.clone(), key: other.key };
+    let text = startup_error(&authority.flags(&mixed));
     assert!(text.contains("tls-cert-file and tls-key-file: "), "{text}");
-    let missing = Pair { cert: dir.path().join("none.crt"), key: one.key };
-    let text = refusal(&authority.flags(&missing));
+    let missing = CertificateFiles { cert: dir.path().join("none.crt"), key: one.key };
+    let text = startup_error(&authority.flags(&missing));
     assert!(text.contains("tls-cert-file ") && text.contains("none.crt"), "{text}");
 }

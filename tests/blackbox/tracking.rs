@@ -23,21 +23,21 @@ impl Tracker {
     /// Returns the reply to `line`, and the keys invalidated before or together with it.
     fn run(&mut self, line: &str) -> (Reply, Vec<String>) {
         self.0.send_raw(format!("{line}\r\nPING over\r\n").as_bytes()).unwrap();
-        let (mut reply, mut told) = (None, Vec::new());
+        let (mut reply, mut invalidated) = (None, Vec::new());
         loop {
             match self.0.receive().unwrap() {
-                Reply::Push(items) => told.extend(keys(items)),
-                other if other == Reply::bulk("over") => return (reply.unwrap(), told),
+                Reply::Push(items) => invalidated.extend(keys(items)),
+                other if other == Reply::bulk("over") => return (reply.unwrap(), invalidated),
                 other => reply = Some(other),
             }
         }
     }
 
     /// Waits for the next invalidation and returns its keys.
-    fn told(&mut self) -> Vec<String> {
-        let asked = Instant::now();
+    fn next_invalidation(&mut self) -> Vec<String> {
+        let started = Instant::now();
         let Reply::Push(items) = self.0.receive().unwrap() else { panic!("expected a push message") };
-        assert!(asked.elapsed() < STALENESS_MAX, "the invalidation took {:?}", asked.elapsed());
+        assert!(started.elapsed() < STALENESS_MAX, "the invalidation took {:?}", started.elapsed());
         keys(items)
     }
 }
@@ -53,7 +53,7 @@ fn keys(items: Vec<Reply>) -> Vec<String> {
 }
 
 #[test]
-fn a_change_through_any_node_is_told_once() {
+fn a_write_through_any_node_sends_one_invalidation() {
     let cluster = Cluster::start(3);
     let (mut reader, mut clients) = (Tracker::connect(&cluster, 0, ""), cluster.clients());
     clients[1].run("MSET a 1 b 1 c 1 n 1");
@@ -61,7 +61,7 @@ fn a_change_through_any_node_is_told_once() {
     assert_eq!(reader.run("MGET a b").1, [""; 0]);
     for (line, keys) in [("SET a 2", &["a"][..]), ("SET missing 1", &["missing"]), ("DEL b", &["b"])] {
         clients[2].run(line);
-        assert_eq!(reader.told(), keys, "{line}");
+        assert_eq!(reader.next_invalidation(), keys, "{line}");
     }
     clients[1].run("SET a 3");
     assert_eq!(
@@ -70,10 +70,10 @@ fn a_change_through_any_node_is_told_once() {
         "`a` was invalidated and not read again, so it is not tracked"
     );
     clients[1].run("INCR n");
-    assert_eq!(reader.told(), ["n"]);
+    assert_eq!(reader.next_invalidation(), ["n"]);
     reader.run("GET a");
     clients[1].run("FLUSHALL");
-    assert_eq!(reader.told(), ["*"]);
+    assert_eq!(reader.next_invalidation(), ["*"]);
     assert_eq!(reader.0.run("CLIENT TRACKING OFF"), Reply::ok());
     reader.run("GET a");
     clients[1].run("SET a 4");
@@ -84,15 +84,15 @@ fn a_change_through_any_node_is_told_once() {
 /// Clients with a connection pool rely on this: one connection writes, and another then checks whether its
 /// cache entry is still valid.
 #[test]
-fn a_change_through_the_same_node_is_told_before_it_is_acknowledged() {
+fn a_write_through_the_same_node_invalidates_before_it_is_acknowledged() {
     let cluster = Cluster::start(3);
     let mut readers: Vec<Tracker> = (0..8).map(|_| Tracker::connect(&cluster, 0, "")).collect();
     let mut writers: Vec<Client> = (0..4).map(|_| cluster.client(0)).collect();
     for round in 0..200 {
         for reader in &mut readers {
-            let (value, told) = reader.run("GET k");
+            let (value, invalidated) = reader.run("GET k");
             let expected = if round == 0 { Reply::Null } else { Reply::bulk(&(round - 1).to_string()) };
-            assert_eq!((value, told), (expected, vec![]), "round {round}");
+            assert_eq!((value, invalidated), (expected, vec![]), "round {round}");
         }
         let line = [format!("SET k {round}"), format!("GETSET k {round}"), format!("MSET k {round} other 1")];
         writers[round % 4].run(&line[round % 3]);
@@ -105,7 +105,7 @@ fn a_change_through_the_same_node_is_told_before_it_is_acknowledged() {
 
 /// A transaction runs on the primary of its first key. With this many keys, each node is the primary of some.
 #[test]
-fn what_a_transaction_changes_is_told_before_its_reply_wherever_it_runs() {
+fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
     let cluster = Cluster::start(3);
     let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, ""), cluster.client(0));
     for number in 0..40 {
@@ -118,7 +118,7 @@ fn what_a_transaction_changes_is_told_before_its_reply_wherever_it_runs() {
 
 /// rueidis reads this way.
 #[test]
-fn what_transactions_and_scripts_read_is_tracked() {
+fn keys_read_by_transactions_and_scripts_are_tracked() {
     let cluster = Cluster::start(3);
     let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, "OPTIN"), cluster.client(0));
     let script = ["EVAL return(redis.call('GET',KEYS[1])) 1 b"];
@@ -131,19 +131,19 @@ fn what_transactions_and_scripts_read_is_tracked() {
 }
 
 #[test]
-fn a_reply_that_is_old_when_it_comes_is_followed_by_its_invalidation() {
+fn a_reply_that_is_already_stale_is_followed_by_its_invalidation() {
     let cluster = Cluster::start(1);
     for begin in ["CLIENT TRACKING ON\r\nMULTI", "MULTI\r\nCLIENT TRACKING ON"] {
         let mut reader = Tracker(cluster.client(0));
         reader.0.run("HELLO 3");
         reader.0.send_raw(format!("{begin}\r\nGET k\r\nSET k 1\r\nEXEC\r\n").as_bytes()).unwrap();
         while !matches!(reader.0.receive().unwrap(), Reply::Array(_)) {}
-        assert_eq!(reader.told(), ["k"], "{begin}");
+        assert_eq!(reader.next_invalidation(), ["k"], "{begin}");
     }
 }
 
 #[test]
-fn who_tracks_prefixes_hears_of_keys_that_it_has_not_read() {
+fn broadcast_mode_invalidates_keys_that_the_client_has_not_read() {
     let cluster = Cluster::start(4);
     let mut clients = cluster.clients();
     clients[1].run("SET cart:expiring 1 PX 4000");
@@ -155,44 +155,44 @@ fn who_tracks_prefixes_hears_of_keys_that_it_has_not_read() {
     }
     eventually_equals("the key expires", &Reply::Integer(0), || clients[1].run("EXISTS cart:expiring"));
     let expected = ["cart:2", "cart:expiring", "user:1", "user:3", "user:4"].map(String::from).into();
-    let mut told = BTreeSet::new();
+    let mut invalidated = BTreeSet::new();
     eventually_equals("exactly the matching keys are invalidated", &expected, || {
         // A slow peer causes an invalidation of all keys.
-        told.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
-        told.clone()
+        invalidated.extend(reader.run("PING").1.into_iter().filter(|key| key != "*"));
+        invalidated.clone()
     });
 }
 
 #[test]
-fn what_expires_is_told_in_time() {
+fn an_expired_key_is_invalidated_in_time() {
     let cluster = Cluster::start(3);
     let (mut reader, mut writer) = (Tracker::connect(&cluster, 0, ""), cluster.client(1));
     writer.run("SET k 1 PX 300");
     assert_eq!(reader.run("GET k").0, Reply::bulk("1"));
-    assert_eq!(reader.told(), ["k"]);
+    assert_eq!(reader.next_invalidation(), ["k"]);
     assert_eq!(reader.run("GET k").0, Reply::Null, "the invalidation must not precede the expiry");
 }
 
 #[test]
-fn a_client_chooses_what_it_keeps() {
+fn optin_optout_and_noloop_select_the_tracked_keys() {
     let cluster = Cluster::start(1);
     let mut writer = cluster.client(0);
-    let is_told = |reader: &mut Tracker, writer: &mut Client, lines: &[&str]| {
+    let is_invalidated = |reader: &mut Tracker, writer: &mut Client, lines: &[&str]| {
         lines.iter().for_each(|line| drop(reader.0.run(line)));
         writer.run("INCR k");
         !reader.run("PING").1.is_empty()
     };
     let mut reader = Tracker::connect(&cluster, 0, "OPTIN");
-    assert!(!is_told(&mut reader, &mut writer, &["GET k"]));
-    assert!(is_told(&mut reader, &mut writer, &["CLIENT CACHING YES", "GET k"]));
-    assert!(!is_told(&mut reader, &mut writer, &["CLIENT CACHING YES", "ECHO x", "GET k"]));
+    assert!(!is_invalidated(&mut reader, &mut writer, &["GET k"]));
+    assert!(is_invalidated(&mut reader, &mut writer, &["CLIENT CACHING YES", "GET k"]));
+    assert!(!is_invalidated(&mut reader, &mut writer, &["CLIENT CACHING YES", "ECHO x", "GET k"]));
     let mut reader = Tracker::connect(&cluster, 0, "OPTOUT");
-    assert!(is_told(&mut reader, &mut writer, &["GET k"]));
-    assert!(!is_told(&mut reader, &mut writer, &["CLIENT CACHING NO", "GET k"]));
+    assert!(is_invalidated(&mut reader, &mut writer, &["GET k"]));
+    assert!(!is_invalidated(&mut reader, &mut writer, &["CLIENT CACHING NO", "GET k"]));
     let mut reader = Tracker::connect(&cluster, 0, "NOLOOP");
     reader.run("GET k");
     assert_eq!(reader.run("INCR k").1, [""; 0]);
-    assert!(is_told(&mut reader, &mut writer, &["GET k"]));
+    assert!(is_invalidated(&mut reader, &mut writer, &["GET k"]));
     let info = writer.run("CLIENT LIST").text();
     assert_eq!(
         info.lines().filter(|line| line.contains(" flags=t ") && line.contains(" redir=0 ")).count(),
@@ -205,46 +205,46 @@ fn a_client_chooses_what_it_keeps() {
 }
 
 #[test]
-fn copies_beyond_the_bound_are_given_up() {
+fn entries_beyond_the_tracking_table_limit_are_invalidated() {
     let cluster = Cluster::start_with(1, &["--tracking-table-max-keys", "100"]);
     let mut reader = Tracker::connect(&cluster, 0, "");
-    let told: usize = (0..1_000).map(|key| reader.run(&format!("GET key:{key}")).1.len()).sum();
+    let invalidated: usize = (0..1_000).map(|key| reader.run(&format!("GET key:{key}")).1.len()).sum();
     std::thread::sleep(Duration::from_millis(100));
-    assert_eq!(told + reader.run("PING").1.len(), 900);
+    assert_eq!(invalidated + reader.run("PING").1.len(), 900);
     assert_eq!(cluster.client(0).info("stats", "tracking_total_items"), "100");
 }
 
 /// A RESP2 client has one connection that receives the invalidations of all its other connections.
 #[test]
-fn another_connection_is_told_instead() {
+fn invalidations_can_be_redirected_to_another_connection() {
     let cluster = Cluster::start(2);
-    let (mut reader, mut listener, mut writer) = (cluster.client(0), cluster.client(0), cluster.client(1));
-    let id = listener.run("CLIENT ID").integer();
-    listener.run("SUBSCRIBE __redis__:invalidate");
+    let (mut reader, mut subscriber, mut writer) = (cluster.client(0), cluster.client(0), cluster.client(1));
+    let id = subscriber.run("CLIENT ID").integer();
+    subscriber.run("SUBSCRIBE __redis__:invalidate");
     assert_eq!(reader.run(&format!("CLIENT TRACKING ON REDIRECT {id}")), Reply::ok());
     assert_eq!(reader.run("CLIENT GETREDIR"), Reply::Integer(id));
     let message =
         |names: Reply| Reply::Array(vec![Reply::bulk("message"), Reply::bulk("__redis__:invalidate"), names]);
     // A busy node may occasionally invalidate all keys.
-    let mut hear = |names: Reply| {
-        let mut heard = listener.receive().unwrap();
-        while heard != message(names.clone()) {
-            assert_eq!(heard, message(Reply::Null));
-            heard = listener.receive().unwrap();
+    let mut expect_invalidation = |names: Reply| {
+        let mut received = subscriber.receive().unwrap();
+        while received != message(names.clone()) {
+            assert_eq!(received, message(Reply::Null));
+            received = subscriber.receive().unwrap();
         }
     };
     for round in 0..3 {
         reader.run("GET k");
         writer.run(&format!("SET k {round}"));
-        hear(Reply::Array(vec![Reply::bulk("k")]));
+        expect_invalidation(Reply::Array(vec![Reply::bulk("k")]));
     }
     reader.run("GET k");
     writer.run("FLUSHALL");
-    hear(Reply::Null);
+    expect_invalidation(Reply::Null);
 }
 
 #[test]
-fn in_resp3_another_connection_needs_no_subscription_and_who_reads_hears_when_it_is_gone() {
+fn a_resp3_redirect_needs_no_subscription_and_reports_a_closed_target() {
     let cluster = Cluster::start(2);
     let (mut reader, mut other, mut writer) = (cluster.client(0), cluster.client(0), cluster.client(1));
     other.run("HELLO 3");
@@ -275,7 +275,7 @@ fn push(client: &mut Client) -> Vec<Reply> {
 }
 
 #[test]
-fn tracking_holds_for_what_is_sent_right_behind_it() {
+fn tracking_applies_to_commands_pipelined_directly_after_it() {
     let cluster = Cluster::start(1);
     for lines in [
         "CLIENT TRACKING ON OPTIN\r\nCLIENT CACHING YES\r\nGET k",

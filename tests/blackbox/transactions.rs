@@ -5,8 +5,8 @@ use std::thread;
 
 use crate::support::{Client, Cluster, Reply, eventually};
 
-fn call(client: &mut Client, words: &[&str]) -> Reply {
-    client.call(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
+fn call(client: &mut Client, args: &[&str]) -> Reply {
+    client.call(&args.iter().map(|arg| arg.as_bytes()).collect::<Vec<_>>())
 }
 
 /// Sums all accounts in one transaction.
@@ -19,7 +19,7 @@ fn sum(client: &mut Client, accounts: usize) -> i64 {
 
 /// When each stored row caused a scan of all keys, this blocked a worker for minutes.
 #[test]
-fn a_transaction_on_very_many_keys_is_answered() {
+fn a_transaction_on_very_many_keys_completes() {
     const KEYS: usize = 150_000;
     let cluster = Cluster::start_with(1, &["--request-timeout-ms", "600000"]);
     let pairs: String = (0..KEYS).map(|key| format!(" {key} v")).collect();
@@ -29,7 +29,7 @@ fn a_transaction_on_very_many_keys_is_answered() {
 }
 
 #[test]
-fn what_is_transferred_is_in_one_account_at_any_time() {
+fn concurrent_transfers_preserve_the_total_balance() {
     const ACCOUNTS: usize = 4;
     let cluster = Cluster::start(3);
     for account in 0..ACCOUNTS {
@@ -63,7 +63,7 @@ fn what_is_transferred_is_in_one_account_at_any_time() {
 }
 
 #[test]
-fn many_who_write_the_same_keys_all_get_their_turn_and_nobody_sees_a_mixture() {
+fn contending_msets_all_succeed_and_are_never_partially_visible() {
     const KEYS: usize = 8;
     let cluster = Cluster::start(3);
     // Each writer starts with a different key, so the transactions run on different nodes.
@@ -104,7 +104,7 @@ fn served(cluster: &Cluster) -> i64 {
 }
 
 #[test]
-fn a_script_takes_two_rounds_between_nodes_whatever_it_does() {
+fn a_script_takes_two_round_trips_regardless_of_its_commands() {
     const RUNS: i64 = 40;
     let cluster = Cluster::start(3);
     let script = "for i = 1, 20 do redis.call('INCR', KEYS[1] .. 'id') redis.call('LPUSH', KEYS[1] .. 'wait', i) \
@@ -120,23 +120,23 @@ fn a_script_takes_two_rounds_between_nodes_whatever_it_does() {
     });
     // Each other replica receives three messages: prepare, commit and unlock. A client connected to another
     // node costs one more.
-    let least = costs.min().unwrap();
-    assert!(least <= 7 * RUNS, "{least} messages for {RUNS} scripts");
+    let min_cost = costs.min().unwrap();
+    assert!(min_cost <= 7 * RUNS, "{min_cost} messages for {RUNS} scripts");
 }
 
 #[test]
-fn of_those_who_watched_a_key_one_changes_it() {
-    const EACH: i64 = 30;
+fn watch_prevents_lost_updates_across_nodes() {
+    const PER_CLIENT: i64 = 30;
     let cluster = Cluster::start(3);
     let changed: i64 = thread::scope(|scope| {
         let count = |client: &mut Client| {
             let mut changed = 0;
-            while changed < EACH {
+            while changed < PER_CLIENT {
                 client.run("WATCH count");
-                let present = client.run("GET count");
-                let present = if present == Reply::Null { 0 } else { present.text().parse::<i64>().unwrap() };
+                let current = client.run("GET count");
+                let current = if current == Reply::Null { 0 } else { current.text().parse::<i64>().unwrap() };
                 client.run("MULTI");
-                client.run(&format!("SET count {}", present + 1));
+                client.run(&format!("SET count {}", current + 1));
                 match client.run("EXEC") {
                     Reply::Array(_) => changed += 1,
                     reply => assert_eq!(reply, Reply::Null),
@@ -152,12 +152,12 @@ fn of_those_who_watched_a_key_one_changes_it() {
 }
 
 #[test]
-fn each_element_wakes_one_of_those_who_wait_at_all_nodes() {
-    const EACH: usize = 40;
+fn each_element_wakes_one_blocked_client_in_the_cluster() {
+    const PER_CLIENT: usize = 40;
     let cluster = Cluster::start(3);
     let taken: Vec<String> = thread::scope(|scope| {
         let take = |client: &mut Client| -> Vec<String> {
-            (0..EACH)
+            (0..PER_CLIENT)
                 .map(|_| {
                     let reply = client.run("BLPOP none queue 30");
                     let Reply::Array(popped) = reply else { panic!("not woken: {reply:?}") };
@@ -168,18 +168,18 @@ fn each_element_wakes_one_of_those_who_wait_at_all_nodes() {
         };
         let threads: Vec<_> =
             cluster.clients().into_iter().map(|mut client| scope.spawn(move || take(&mut client))).collect();
-        let mut pushers = cluster.clients();
-        for element in 0..3 * EACH {
-            assert!(pushers[element % 3].run(&format!("RPUSH queue {element}")).integer() > 0);
+        let mut producers = cluster.clients();
+        for element in 0..3 * PER_CLIENT {
+            assert!(producers[element % 3].run(&format!("RPUSH queue {element}")).integer() > 0);
         }
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
     });
-    assert_eq!(taken.iter().collect::<BTreeSet<_>>().len(), 3 * EACH);
+    assert_eq!(taken.iter().collect::<BTreeSet<_>>().len(), 3 * PER_CLIENT);
     assert_eq!(cluster.client(0).run("LLEN queue"), Reply::Integer(0));
 }
 
 #[test]
-fn who_waits_to_move_an_element_waits_for_a_missing_node_too() {
+fn blmove_keeps_waiting_while_a_required_replica_is_down() {
     let mut cluster = Cluster::start(3);
     let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
     waiter.run("CONSISTENCY ALL");
@@ -190,7 +190,7 @@ fn who_waits_to_move_an_element_waits_for_a_missing_node_too() {
             if info.contains("blocked_clients:1") { Ok(()) } else { Err(info) }
         });
         assert!(cluster.nodes[1].terminate().success());
-        cluster.wait_noticed(&[1]);
+        cluster.wait_until_marked_down(&[1]);
         assert_eq!(other.run("RPUSH from x"), Reply::Integer(1));
         cluster.nodes[1].restart();
         assert_eq!(moved.join().unwrap(), Reply::bulk("x"));
@@ -198,7 +198,7 @@ fn who_waits_to_move_an_element_waits_for_a_missing_node_too() {
 }
 
 #[test]
-fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
+fn a_loaded_script_runs_on_every_node_and_can_be_killed_from_any() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     let sha = call(&mut clients[0], &["SCRIPT", "LOAD", "return redis.call('INCR', KEYS[1])"]).text();
@@ -231,33 +231,33 @@ fn a_script_that_one_node_knows_runs_at_all_and_is_killed_from_any() {
 /// later of these was served first.
 #[test]
 #[ignore = "needs a machine that does not stall: make nightly"]
-fn those_who_wait_for_two_keys_are_served_in_their_order() {
+fn clients_blocked_on_two_keys_are_served_in_fifo_order() {
     let cluster = Cluster::start(3);
-    let mut pusher = cluster.client(0);
+    let mut producer = cluster.client(0);
     let mut waiters = [0; 3].map(|node| cluster.client(node));
-    let (rounds, mut passed) = (1_500, 0);
+    let (rounds, mut out_of_order) = (1_500, 0);
     for round in 0..rounds {
         let (one, other) = (format!("a{{{round}}}"), format!("b{{{round}}}"));
         for (count, waiter) in (1..).zip(&mut waiters) {
             waiter.send_raw(format!("BLPOP {one} {other} 30\r\n").as_bytes()).unwrap();
             let blocked = format!("blocked_clients:{count}\r");
-            assert!((0..100_000).any(|_| pusher.run("INFO clients").text().contains(&blocked)));
+            assert!((0..100_000).any(|_| producer.run("INFO clients").text().contains(&blocked)));
         }
         // This command is ordered after the blocked clients' requests to join the wait queue.
-        assert_eq!(pusher.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
+        assert_eq!(producer.run(&format!("RPUSHX {one} 0")), Reply::Integer(0));
         for command in ["MULTI", &format!("RPUSH {one} 1 2"), &format!("RPUSH {other} 3"), "EXEC"] {
-            pusher.run(command);
+            producer.run(command);
         }
         let popped = [(&one, "1"), (&one, "2"), (&other, "3")];
         let popped = popped.map(|(key, element)| Reply::Array(vec![Reply::bulk(key), Reply::bulk(element)]));
-        passed += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
+        out_of_order += usize::from(waiters.each_mut().map(|waiter| waiter.receive().unwrap()) != popped);
     }
     // Each blocked client also polls once a second. On a busy machine, a poll may coincide with the push.
-    assert!(passed <= 1, "in {passed} of {rounds} rounds a client was served out of order");
+    assert!(out_of_order <= 1, "in {out_of_order} of {rounds} rounds a client was served out of order");
 }
 
 #[test]
-fn a_client_that_is_gone_takes_nothing_whatever_it_has_sent_behind_its_waiting() {
+fn a_disconnected_blocked_client_pops_nothing_and_its_pipeline_is_dropped() {
     let cluster = Cluster::start(1);
     let (mut waiter, mut other) = (cluster.client(0), cluster.client(0));
     waiter.send_raw(b"BLPOP queue 1e19\r\nRPUSH queue unexpected\r\n").unwrap();
@@ -275,7 +275,7 @@ fn a_client_that_is_gone_takes_nothing_whatever_it_has_sent_behind_its_waiting()
 }
 
 #[test]
-fn an_element_that_has_come_and_gone_has_changed_a_watched_key() {
+fn a_push_followed_by_a_pop_counts_as_a_change_for_watch() {
     let cluster = Cluster::start(3);
     let (mut watcher, mut other) = (cluster.client(0), cluster.client(1));
     other.run("RPUSH old first");
@@ -303,7 +303,7 @@ fn a_transaction_may_call_the_function_that_it_has_loaded() {
 }
 
 #[test]
-fn what_follows_a_transaction_in_a_pipeline_does_not_change_the_connection_before_it() {
+fn commands_pipelined_after_a_transaction_do_not_affect_its_connection_state() {
     let cluster = Cluster::start(3);
     for node in 0..3 {
         for (requests, expected) in [
@@ -328,11 +328,11 @@ fn what_follows_a_transaction_in_a_pipeline_does_not_change_the_connection_befor
 fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);
     assert!(cluster.nodes[2].terminate().success());
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     let missed: Vec<String> = (0..300).map(|key| format!("SET key:{key} 0")).collect();
     assert!(cluster.client(0).pipeline(&missed).iter().all(|reply| *reply == Reply::ok()));
     cluster.nodes[2].restart();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let mut clients = cluster.clients();
     for (first, index) in (0..300).step_by(15).zip((0..3).cycle()) {
         let pairs: String = (first..first + 15).map(|key| format!(" key:{key} 1")).collect();

@@ -15,15 +15,15 @@ fn logged_in(cluster: &Cluster, password: &str) -> Vec<Client> {
 }
 
 #[test]
-fn a_user_may_do_at_every_node_what_was_set_at_one() {
+fn acl_rules_set_on_one_node_apply_on_all() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     assert_eq!(admin.run("ACL SETUSER app on >p ~app:* +@all -@dangerous"), Reply::ok());
     for client in &mut logged_in(&cluster, "p") {
         assert_eq!(client.run("SET app:1 v"), Reply::ok());
         assert_eq!(client.run("GET other").error(), DENIED);
-        let refused = client.run("ACL LIST");
-        assert_eq!(refused.error(), "NOPERM User app has no permissions to run the 'acl|list' command");
+        let rejected = client.run("ACL LIST");
+        assert_eq!(rejected.error(), "NOPERM User app has no permissions to run the 'acl|list' command");
     }
     assert_eq!(cluster.client(2).run("ACL SETUSER app ~other"), Reply::ok());
     for client in &mut logged_in(&cluster, "p") {
@@ -33,7 +33,7 @@ fn a_user_may_do_at_every_node_what_was_set_at_one() {
 }
 
 #[test]
-fn transactions_and_scripts_ask_too_wherever_they_run() {
+fn transactions_and_scripts_are_authorized_on_any_primary() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~app:* +@all");
@@ -42,15 +42,15 @@ fn transactions_and_scripts_ask_too_wherever_they_run() {
         for client in &mut logged_in(&cluster, "p") {
             let script = format!("return redis.call('SET', KEYS[1], 'v') and redis.call('GET', 'x{key}')");
             let own = format!("app:{key}");
-            let refused = client.call(&[b"EVAL", script.as_bytes(), b"1", own.as_bytes()]);
+            let rejected = client.call(&[b"EVAL", script.as_bytes(), b"1", own.as_bytes()]);
             assert!(
-                refused.error().starts_with("ERR ACL failure in script: No permissions to access a key"),
-                "{refused:?}"
+                rejected.error().starts_with("ERR ACL failure in script: No permissions to access a key"),
+                "{rejected:?}"
             );
-            let may =
+            let check_script =
                 format!("return {{redis.acl_check_cmd('GET', '{own}'), redis.acl_check_cmd('GET', 'x')}}");
-            let told = client.call(&[b"EVAL", may.as_bytes(), b"1", own.as_bytes()]);
-            assert_eq!(told, Reply::Array(vec![Reply::Integer(1), Reply::Null]));
+            let permissions = client.call(&[b"EVAL", check_script.as_bytes(), b"1", own.as_bytes()]);
+            assert_eq!(permissions, Reply::Array(vec![Reply::Integer(1), Reply::Null]));
             client.run("MULTI");
             assert_eq!(client.run(&format!("GET x{key}")).error(), DENIED);
             assert!(client.run("EXEC").error().starts_with("EXECABORT"));
@@ -68,15 +68,15 @@ fn transactions_and_scripts_ask_too_wherever_they_run() {
 }
 
 #[test]
-fn whoever_is_deleted_loses_his_connections_to_all_nodes() {
+fn a_deleted_user_is_disconnected_from_all_nodes() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &news +@all");
     let mut clients = logged_in(&cluster, "p");
-    let mut listener = logged_in(&cluster, "p").remove(2);
-    listener.run("SUBSCRIBE news");
+    let mut subscriber = logged_in(&cluster, "p").remove(2);
+    subscriber.run("SUBSCRIBE news");
     assert_eq!(admin.run("ACL SETUSER app resetchannels"), Reply::ok());
-    assert!(listener.try_run("PING").is_err());
+    assert!(subscriber.try_run("PING").is_err());
     assert_eq!(clients[2].run("PING"), Reply::Simple("PONG".into()));
     // One client deletes its own user, and still receives the reply.
     assert_eq!(clients[1].run("ACL DELUSER app missing"), Reply::Integer(1));
@@ -87,7 +87,7 @@ fn whoever_is_deleted_loses_his_connections_to_all_nodes() {
 }
 
 #[test]
-fn a_node_that_is_alone_knows_who_may_do_what() {
+fn an_isolated_node_enforces_the_acl_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
@@ -97,7 +97,7 @@ fn a_node_that_is_alone_knows_who_may_do_what() {
     drop((admin, insider));
     cluster.nodes.iter_mut().for_each(crate::support::Node::kill);
     cluster.nodes[2].restart();
-    let mut client = cluster.nodes[2].client_soon();
+    let mut client = cluster.nodes[2].client_when_ready();
     assert_eq!(client.run("GET k").error(), "NOAUTH Authentication required.");
     assert_eq!(client.run("AUTH app p"), Reply::ok());
     assert!(client.run("GET k").error().starts_with("UNAVAILABLE"));
@@ -108,7 +108,9 @@ fn a_node_that_is_alone_knows_who_may_do_what() {
         Reply::Simple(_) => Ok(()),
         other => Err(other),
     });
-    eventually_equals("the other nodes apply the change", &Reply::Null, || cluster.nodes[1].client().run("GET k"));
+    eventually_equals("the other nodes apply the change", &Reply::Null, || {
+        cluster.nodes[1].client().run("GET k")
+    });
 }
 
 #[test]
@@ -134,7 +136,7 @@ fn a_blocked_command_is_authorized_again_when_it_wakes() {
 }
 
 #[test]
-fn a_running_script_and_a_monitor_lose_what_their_user_loses() {
+fn revoked_permissions_apply_to_running_scripts_and_monitors() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* &* +@all");
@@ -179,7 +181,7 @@ fn a_connection_closes_when_its_user_may_not_use_its_database_or_its_channel() {
     let cluster = Cluster::start(1);
     let mut admin = cluster.client(0);
     admin.run("ACL SETUSER app on >p ~* +@all");
-    let [mut kept, mut blocked] = [1, 2].map(|db| {
+    let [mut allowed, mut blocked] = [1, 2].map(|db| {
         let mut client = logged_in(&cluster, "p").remove(0);
         assert_eq!(client.run(&format!("SELECT {db}")), Reply::ok());
         client
@@ -188,7 +190,7 @@ fn a_connection_closes_when_its_user_may_not_use_its_database_or_its_channel() {
     eventually_equals("the client blocks", &"1".to_string(), || admin.info("clients", "blocked_clients"));
     assert_eq!(admin.run("ACL SETUSER app -select +select|1"), Reply::ok());
     assert!(blocked.receive().is_err());
-    assert_eq!(kept.run("GET k"), Reply::Null);
+    assert_eq!(allowed.run("GET k"), Reply::Null);
 
     admin.run("HELLO 3");
     admin.run("SUBSCRIBE news");

@@ -33,7 +33,7 @@ fn write(client: &mut Client, requests: &[&str], key: &str) {
 }
 
 #[track_caller]
-fn expect(client: &mut Client, wait: &str, count: i64, after: &str) {
+fn assert_wait_count(client: &mut Client, wait: &str, count: i64, after: &str) {
     assert_eq!(client.run(wait), Reply::Integer(count), "{wait} after {after}");
 }
 
@@ -48,11 +48,11 @@ fn owners(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize> {
 }
 
 /// A hash tag whose replicas satisfy the predicate.
-fn tag_with(cluster: &Cluster, wanted: impl Fn(&[usize]) -> bool) -> String {
+fn tag_with(cluster: &Cluster, predicate: impl Fn(&[usize]) -> bool) -> String {
     let mut client = cluster.client(0);
     (0..)
         .map(|number| format!("{{{number}}}"))
-        .find(|tag| wanted(&owners(cluster, &mut client, tag)))
+        .find(|tag| predicate(&owners(cluster, &mut client, tag)))
         .unwrap()
 }
 
@@ -83,11 +83,11 @@ fn a_frozen_replica_is_counted_only_after_it_has_thawed() {
         cluster.nodes[frozen].freeze_and_wait();
         for (client, key, requests) in &mut cases {
             write(client, requests, key);
-            expect(client, "WAIT 3 10", 2, &format!("{requests:?} on {key}"));
+            assert_wait_count(client, "WAIT 3 10", 2, &format!("{requests:?} on {key}"));
         }
         cluster.nodes[frozen].thaw();
         for (client, key, requests) in &mut cases {
-            expect(client, "WAIT 3 10000", 3, &format!("{requests:?} on {key}"));
+            assert_wait_count(client, "WAIT 3 10000", 3, &format!("{requests:?} on {key}"));
         }
     }
 }
@@ -104,13 +104,13 @@ fn a_healthy_cluster_reaches_all_replicas_after_many_contended_writes() {
                 for _ in 0..50 {
                     write(&mut client, &[&transaction, "INCR n", "INCR n", "SADD set m", "SREM set m"], "");
                 }
-                expect(&mut client, "WAIT 3 10000", 3, "contended writes");
+                assert_wait_count(&mut client, "WAIT 3 10000", 3, "contended writes");
             });
         }
     });
     let mut client = cluster.client(0);
     client.run("FLUSHDB");
-    expect(&mut client, "WAIT 3 10000", 3, "FLUSHDB");
+    assert_wait_count(&mut client, "WAIT 3 10000", 3, "FLUSHDB");
 }
 
 #[test]
@@ -118,12 +118,12 @@ fn writes_at_one_reach_the_two_replicas_that_are_up() {
     let mut cluster = Cluster::start(3);
     let cases = cases(&cluster, &[0, 1], &tag_with(&cluster, |owners| owners[0] == 0));
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     for (mut client, key, requests) in cases {
         client.run("CONSISTENCY ONE");
         write(&mut client, requests, &key);
-        expect(&mut client, "WAIT 2 10000", 2, &format!("{requests:?} on {key}"));
-        expect(&mut client, "WAIT 3 5", 2, &format!("{requests:?} on {key}"));
+        assert_wait_count(&mut client, "WAIT 2 10000", 2, &format!("{requests:?} on {key}"));
+        assert_wait_count(&mut client, "WAIT 3 5", 2, &format!("{requests:?} on {key}"));
     }
 }
 
@@ -132,18 +132,18 @@ fn only_the_replicas_of_a_key_matter_and_a_fallback_counts() {
     let mut cluster = Cluster::start(5);
     let elsewhere = tag_with(&cluster, |owners| !owners.contains(&4) && !owners.contains(&0));
     let cases_elsewhere = cases(&cluster, &[0], &elsewhere);
-    let cases_there = cases(&cluster, &[0], &tag_with(&cluster, |owners| owners[2] == 4));
+    let cases_on_node = cases(&cluster, &[0], &tag_with(&cluster, |owners| owners[2] == 4));
     let check = |cases: Vec<(Client, String, &[&str])>| {
         for (mut client, key, requests) in cases {
             write(&mut client, requests, &key);
-            expect(&mut client, "WAIT 3 5000", 3, &format!("{requests:?} on {key}"));
+            assert_wait_count(&mut client, "WAIT 3 5000", 3, &format!("{requests:?} on {key}"));
         }
     };
     cluster.nodes[4].freeze_and_wait();
     check(cases_elsewhere);
     cluster.nodes[4].kill();
-    cluster.wait_noticed(&[4]);
-    check(cases_there);
+    cluster.wait_until_marked_down(&[4]);
+    check(cases_on_node);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_frozen_primary_neither_delays_wait_nor_counts_after_a_timeout() {
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     for client in [&mut increment, &mut transaction] {
         assert!(client.receive().unwrap().error().starts_with("TIMEOUT"));
-        expect(client, "WAIT 1 10", 0, "a timeout");
+        assert_wait_count(client, "WAIT 1 10", 0, "a timeout");
     }
 }
 

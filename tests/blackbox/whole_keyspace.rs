@@ -25,7 +25,7 @@ fn scan(client: &mut Client, options: &str) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn scan_returns_every_key_once_from_every_node_also_with_one_down() {
+fn scan_returns_every_key_once_from_every_node_even_with_one_down() {
     let mut cluster = Cluster::start(3);
     let lines: Vec<String> = (0..KEYS).map(|key| format!("SET scan:{key} v")).collect();
     assert!(cluster.client(0).pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
@@ -37,43 +37,43 @@ fn scan_returns_every_key_once_from_every_node_also_with_one_down() {
     }
     cluster.nodes[1].kill();
     assert_eq!(scan(&mut cluster.client(0), "COUNT 1000"), expected);
-    let some = scan(&mut cluster.client(2), "MATCH scan:14?? COUNT 500");
-    assert_eq!(some.len(), 100);
+    let matching = scan(&mut cluster.client(2), "MATCH scan:14?? COUNT 500");
+    assert_eq!(matching.len(), 100);
     let found: BTreeSet<String> =
         cluster.client(2).run("KEYS scan:99?").array().into_iter().map(Reply::text).collect();
     assert_eq!(found, (990..1000).map(|key| format!("scan:{key}")).collect());
 }
 
 #[test]
-fn keys_that_are_gone_take_no_call_however_they_went_also_after_a_restart() {
+fn scan_skips_deleted_expired_and_flushed_keys_in_one_call_even_after_a_restart() {
     let mut cluster = Cluster::start(3);
     let empty = Reply::Array(vec![Reply::bulk("0"), Reply::Array(Vec::new())]);
-    let check = |cluster: &Cluster, how: &str| {
+    let check = |cluster: &Cluster, cause: &str| {
         for client in &mut cluster.clients() {
-            eventually_equals(&format!("{how}: one call finds nothing"), &empty, || client.run("SCAN 0"));
+            eventually_equals(&format!("{cause}: one call finds nothing"), &empty, || client.run("SCAN 0"));
             assert_eq!(client.run("DBSIZE"), Reply::Integer(0));
             assert_eq!(client.run("RANDOMKEY"), Reply::Null);
         }
     };
-    for (how, options) in [("FLUSHALL", ""), ("expiry", "PX 300"), ("DEL", "")] {
+    for (cause, options) in [("FLUSHALL", ""), ("expiry", "PX 300"), ("DEL", "")] {
         let writes: Vec<String> = (0..KEYS).map(|key| format!("SET gone:{key} v {options}")).collect();
         assert!(cluster.client(0).pipeline(&writes).iter().all(|reply| *reply == Reply::ok()));
-        let ends: Vec<String> = match how {
+        let deletions: Vec<String> = match cause {
             "DEL" => (0..KEYS).map(|key| format!("DEL gone:{key}")).collect(),
-            "FLUSHALL" => vec![how.into()],
+            "FLUSHALL" => vec![cause.into()],
             _ => Vec::new(),
         };
-        assert!(cluster.client(1).pipeline(&ends).iter().all(|reply| reply.error().is_empty()));
-        check(&cluster, how);
+        assert!(cluster.client(1).pipeline(&deletions).iter().all(|reply| reply.error().is_empty()));
+        check(&cluster, cause);
     }
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.nodes.iter_mut().for_each(Node::restart);
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     check(&cluster, "a restart");
 }
 
 #[test]
-fn info_tells_keys_by_database_and_how_many_reads_have_hit() {
+fn info_reports_keys_per_database_and_keyspace_hits() {
     let cluster = Cluster::start(3);
     let mut clients = cluster.clients();
     assert_eq!(clients[0].run("SET a 1"), Reply::ok());
@@ -95,7 +95,7 @@ fn info_tells_keys_by_database_and_how_many_reads_have_hit() {
 }
 
 #[test]
-fn keys_that_come_and_go_do_not_hide_those_that_stay() {
+fn scan_returns_all_stable_keys_despite_concurrent_writes() {
     let cluster = Cluster::start(3);
     let (mut scanner, mut writer) = (cluster.client(0), cluster.client(1));
     let lines: Vec<String> = (0..300).map(|key| format!("SET stays:{key} v")).collect();

@@ -23,22 +23,22 @@ fn hostile_bytes_get_redis_errors_and_a_closed_connection() {
         // all the input.
         client.send_raw(b"*1\r\n$4\r\nPING\r\n").unwrap();
         let _ = client.send_raw(bytes);
-        let shown = String::from_utf8_lossy(&bytes[..bytes.len().min(30)]);
-        let answer = String::from_utf8(client.rest().unwrap()).unwrap();
-        assert_eq!(answer, format!("+PONG\r\n-ERR Protocol error: {error}\r\n"), "{shown}");
+        let prefix = String::from_utf8_lossy(&bytes[..bytes.len().min(30)]);
+        let reply = String::from_utf8(client.rest().unwrap()).unwrap();
+        assert_eq!(reply, format!("+PONG\r\n-ERR Protocol error: {error}\r\n"), "{prefix}");
     }
     assert_eq!(cluster.client(0).run("PING"), Reply::Simple("PONG".into()));
 }
 
 #[test]
-fn a_peer_port_survives_bytes_of_strangers() {
+fn the_peer_port_survives_garbage_input() {
     let cluster = Cluster::start(2);
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 4096], b"*1\r\n$4\r\nPING\r\n", &[0; 100_000]] {
-        let mut stranger = Client::try_connect(("127.0.0.1", cluster.nodes[0].peer_port)).unwrap();
+        let mut outsider = Client::try_connect(("127.0.0.1", cluster.nodes[0].peer_port)).unwrap();
         // The server may close the connection mid-send, and its reply is irrelevant.
-        let _ = stranger.send_raw(bytes);
-        stranger.finish_sending();
-        let _ = stranger.rest();
+        let _ = outsider.send_raw(bytes);
+        outsider.finish_sending();
+        let _ = outsider.rest();
     }
     assert_eq!(cluster.client(1).run("SET k v"), Reply::ok());
     assert_eq!(cluster.client(0).run("GET k"), Reply::bulk("v"));
@@ -73,17 +73,17 @@ fn a_command_may_have_more_than_a_million_arguments() {
 }
 
 #[test]
-fn a_string_may_be_as_long_as_the_node_that_is_asked_allows() {
+fn the_string_size_limit_of_the_coordinator_applies() {
     const LONG: usize = (512 << 20) + 1;
     let cluster = Cluster::start(3);
     let (mut client, mut other) = (cluster.client(0), cluster.client(1));
-    let refusal = Reply::Error("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
+    let expected_error = Reply::Error("ERR string exceeds maximum allowed size (proto-max-bulk-len)".into());
     assert_eq!(client.run("CONFIG SET proto-max-bulk-len 1mb"), Reply::ok());
     // Each node is the primary of some of these keys.
     for key in 0..10 {
         assert_eq!(client.run(&format!("SETRANGE k{key} 1048575 x")), Reply::Integer(1 << 20));
-        assert_eq!(client.run(&format!("APPEND k{key} x")), refusal);
-        assert_eq!(client.run(&format!("SETRANGE k{key} 1048576 x")), refusal);
+        assert_eq!(client.run(&format!("APPEND k{key} x")), expected_error);
+        assert_eq!(client.run(&format!("SETRANGE k{key} 1048576 x")), expected_error);
         assert_eq!(other.run(&format!("APPEND k{key} x")), Reply::Integer((1 << 20) + 1));
     }
     let single = Cluster::start(1);
@@ -94,7 +94,7 @@ fn a_string_may_be_as_long_as_the_node_that_is_asked_allows() {
 }
 
 #[test]
-fn a_command_in_many_pieces_is_one_command() {
+fn a_command_sent_byte_by_byte_is_parsed() {
     let cluster = Cluster::start(1);
     let mut client = cluster.client(0);
     for byte in b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n" {
@@ -105,7 +105,7 @@ fn a_command_in_many_pieces_is_one_command() {
 }
 
 #[test]
-fn values_of_64_mib_pass_between_nodes() {
+fn values_of_64_mib_are_replicated() {
     let cluster = Cluster::start(3);
     let (mut writer, mut reader) = (cluster.client(0), cluster.client(1));
     let value: Vec<u8> = (0..64_u32 << 20).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
@@ -115,5 +115,5 @@ fn values_of_64_mib_pass_between_nodes() {
     assert!(read == Reply::Bulk(value), "the value differs");
     assert_eq!(reader.run("SET small v"), Reply::ok());
     assert_eq!(reader.run("DEL large"), Reply::Integer(1));
-    eventually_equals("no node is marked down", &0, || cluster.nodes[0].sees_down());
+    eventually_equals("no node is marked down", &0, || cluster.nodes[0].down_count());
 }

@@ -2,7 +2,7 @@
 
 use crate::network::Network;
 use crate::processes::FLAGS;
-use crate::support::cart::{Happening, Side, Stage, play};
+use crate::support::cart::{CartCluster, NetworkEvent, Side, run_cart_example};
 use crate::support::{Client, Cluster, eventually_equals};
 use crate::verify::pending_hints;
 
@@ -11,12 +11,12 @@ const RIGHT: &[usize] = &[2, 3, 4];
 /// The number of keys to probe, each over its own connection.
 const PROBES: usize = 20;
 
-struct Broken<'a> {
+struct PartitionedCluster<'a> {
     network: &'a Network,
     cluster: Cluster,
 }
 
-impl Stage for Broken<'_> {
+impl CartCluster for PartitionedCluster<'_> {
     fn client(&mut self, side: Side) -> Client {
         self.cluster.client(match side {
             Side::Left => LEFT[1],
@@ -25,31 +25,33 @@ impl Stage for Broken<'_> {
         })
     }
 
-    fn happens(&mut self, happening: Happening) {
-        match happening {
-            Happening::Breaks => {
+    fn apply_event(&mut self, event: NetworkEvent) {
+        match event {
+            NetworkEvent::Partition => {
                 self.network.cut(LEFT, RIGHT);
                 for (side, others) in [(LEFT, RIGHT), (RIGHT, LEFT)] {
                     for node in side {
                         let node = &self.cluster.nodes[*node];
-                        eventually_equals("the other side is marked down", &others.len(), || node.sees_down());
+                        eventually_equals("the other side is marked down", &others.len(), || {
+                            node.down_count()
+                        });
                     }
                 }
-                self.wait_served();
+                self.wait_until_serving();
             }
-            Happening::Heals => {
+            NetworkEvent::Heal => {
                 self.network.heal();
-                self.cluster.wait_formed();
+                self.cluster.wait_until_ready();
                 eventually_equals("all hints are delivered", &0, || pending_hints(&self.cluster));
             }
         }
     }
 }
 
-impl Broken<'_> {
+impl PartitionedCluster<'_> {
     /// Waits until every worker of every node has detected the partition. An earlier request may time out,
     /// and unlike a real client, the example does not retry.
-    fn wait_served(&self) {
+    fn wait_until_serving(&self) {
         for node in &self.cluster.nodes {
             eventually_equals("both sides serve requests", &PROBES, || {
                 let is_served = |probe: &usize| {
@@ -64,8 +66,8 @@ impl Broken<'_> {
 }
 
 #[test]
-fn both_sides_of_a_partition_fill_one_cart_and_nothing_is_lost() {
+fn both_sides_of_a_partition_add_to_one_cart_and_no_item_is_lost() {
     let Some(network) = Network::start(5) else { return };
     let cluster = network.cluster(FLAGS);
-    play(&mut Broken { network: &network, cluster });
+    run_cart_example(&mut PartitionedCluster { network: &network, cluster });
 }

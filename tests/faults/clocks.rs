@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use crate::load;
 use crate::processes::{FLAGS, both_levels};
-use crate::report::conclude;
+use crate::report::verify_and_report;
 use crate::support::{Cluster, Node, Reply, eventually, eventually_equals};
 
 /// The number of operations that each group completes between two steps of a scenario.
-const SOME: u64 = 60;
+const OPERATIONS_PER_STEP: u64 = 60;
 /// The node whose clock is wrong.
-const WRONG: usize = 1;
+const SKEWED_NODE: usize = 1;
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/fake_clock.c");
 
 /// A wall clock that the test controls.
@@ -64,7 +64,7 @@ impl FakeClock {
     }
 
     /// Makes `node` use this clock.
-    pub(crate) fn give_to(&self, node: &mut Node) {
+    pub(crate) fn install_in(&self, node: &mut Node) {
         node.set_environment("LD_PRELOAD", self.library.to_str().unwrap());
         node.set_environment("FAKE_CLOCK", self.path.to_str().unwrap());
     }
@@ -72,111 +72,115 @@ impl FakeClock {
 
 /// Starts three nodes, one of which uses `clock`.
 fn cluster(clock: &FakeClock) -> Cluster {
-    Cluster::start_as(3, FLAGS, |index, dir, name| {
+    Cluster::start_with_builder(3, FLAGS, |index, dir, name| {
         let mut node = Node::new(dir, name);
-        if index == WRONG {
-            clock.give_to(&mut node);
+        if index == SKEWED_NODE {
+            clock.install_in(&mut node);
         }
         node
     })
 }
 
 fn wait_for(cluster: &Cluster, state: &str) {
-    let mut client = cluster.client(WRONG);
-    eventually_equals("the node reports the expected clock state", &state.to_string(), || client.status("clock"));
+    let mut client = cluster.client(SKEWED_NODE);
+    eventually_equals("the node reports the expected clock state", &state.to_string(), || {
+        client.status("clock")
+    });
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
+fn no_acknowledged_write_is_lost_when_a_clock_jumps_an_hour_back_and_forth() {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut cluster = cluster(&clock);
     let groups = load::run(&both_levels(&cluster), |progress| {
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
         for ahead in [3_600, -3_600, 3_600] {
             clock.set(ahead);
             wait_for(&cluster, "outvoted");
-            progress.wait_for(SOME);
+            progress.wait_for(OPERATIONS_PER_STEP);
         }
         // Its clients fail over to other nodes. The versions that it assigned must not win over their later
         // writes.
-        cluster.nodes[WRONG].kill();
-        progress.wait_for(SOME);
+        cluster.nodes[SKEWED_NODE].kill();
+        progress.wait_for(OPERATIONS_PER_STEP);
         clock.set(-3_600);
-        cluster.nodes[WRONG].restart();
-        cluster.wait_formed();
+        cluster.nodes[SKEWED_NODE].restart();
+        cluster.wait_until_ready();
         wait_for(&cluster, "outvoted");
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
         clock.set(0);
         wait_for(&cluster, "agreed");
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
     });
-    conclude("a clock that jumps by an hour", &mut cluster, groups).expect_all_done();
+    verify_and_report("a clock that jumps by an hour", &mut cluster, groups).assert_all_succeeded();
 }
 
 #[test]
-fn a_wrong_clock_is_shown_by_its_node_and_by_the_others_and_does_not_expire_keys() {
+fn a_wrong_clock_is_reported_by_its_node_and_its_peers_and_does_not_expire_keys() {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let cluster = cluster(&clock);
     clock.set(3_600);
     wait_for(&cluster, "outvoted");
-    let (mut wrong, mut right) = (cluster.client(WRONG), cluster.client(0));
-    let warnings = wrong.status("warnings");
+    let (mut skewed, mut correct) = (cluster.client(SKEWED_NODE), cluster.client(0));
+    let warnings = skewed.status("warnings");
     assert!(warnings.contains("ahead of those of most members"), "{warnings}");
     eventually("a peer reports the wrong clock", || {
-        let warnings = right.status("warnings");
+        let warnings = correct.status("warnings");
         if warnings.contains("the wall clock of node") { Ok(()) } else { Err(warnings) }
     });
-    cluster.nodes[WRONG].wait_for_log("ms ahead of those of most members");
+    cluster.nodes[SKEWED_NODE].wait_for_log("ms ahead of those of most members");
     cluster.nodes[0].wait_for_log("a peer's wall clock is");
-    assert_eq!(right.status("clock"), "agreed");
+    assert_eq!(correct.status("clock"), "agreed");
     // A key with a TTL of one minute exists, and reports that TTL, through both nodes.
-    assert_eq!(right.run("SET from-right v EX 60"), Reply::ok());
-    assert_eq!(wrong.run("SET from-wrong v EX 60"), Reply::ok());
-    for client in [&mut wrong, &mut right] {
+    assert_eq!(correct.run("SET from-right v EX 60"), Reply::ok());
+    assert_eq!(skewed.run("SET from-wrong v EX 60"), Reply::ok());
+    for client in [&mut skewed, &mut correct] {
         for key in ["from-right", "from-wrong"] {
             assert_eq!(client.run(&format!("GET {key}")), Reply::bulk("v"), "{key}");
-            let Reply::Integer(left) = client.run(&format!("TTL {key}")) else { panic!("TTL did not return a number") };
-            assert!((50..=60).contains(&left), "{key} has {left} s left");
+            let Reply::Integer(ttl) = client.run(&format!("TTL {key}")) else {
+                panic!("TTL did not return a number")
+            };
+            assert!((50..=60).contains(&ttl), "{key} has {ttl} s left");
         }
     }
 }
 
 /// A single node trusts its own clock, but never assigns a version below one that it has acknowledged.
 #[test]
-fn a_node_alone_whose_clock_was_set_back_while_it_was_down_goes_on_where_it_was() {
+fn a_single_node_keeps_versions_monotonic_when_its_clock_is_set_back_during_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut node = Node::new(dir.path(), "alone");
-    clock.give_to(&mut node);
+    clock.install_in(&mut node);
     node.start(FLAGS);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k before"));
     node.kill();
     clock.set(-3_600);
     node.restart();
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET k after"));
     assert_eq!(client.run("GET k"), Reply::bulk("after"));
     node.wait_for_log("behind the timestamps that it assigned before the restart");
 }
 
 #[test]
-fn idle_clients_are_closed_after_the_timeout_whatever_is_done_to_the_clock() {
+fn the_idle_timeout_is_unaffected_by_clock_jumps() {
     const TIMEOUT: Duration = Duration::from_secs(3);
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return };
     let mut node = Node::new(dir.path(), "alone");
-    clock.give_to(&mut node);
+    clock.install_in(&mut node);
     node.start(&["--timeout", "3"]);
-    node.client_soon();
+    node.client_when_ready();
     for ahead in [3_600, -3_600] {
-        let (mut client, begun) = (node.client(), Instant::now());
+        let (mut client, started) = (node.client(), Instant::now());
         assert_eq!(client.run("PING"), Reply::Simple("PONG".into()));
         clock.set(ahead);
         assert_eq!(client.rest().unwrap(), b"");
-        let idle = begun.elapsed();
+        let idle = started.elapsed();
         assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, {ahead} s ahead");
     }
 }

@@ -66,11 +66,11 @@ fn mount(arguments: &[&str], dir: &Path) -> bool {
 /// An incompressible value derived from `number`.
 fn value(number: usize) -> Vec<u8> {
     let mut state = number as u64 + 1;
-    let word = || {
+    let next_byte = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 24) as u8
     };
-    std::iter::repeat_with(word).take(VALUE_BYTES).collect()
+    std::iter::repeat_with(next_byte).take(VALUE_BYTES).collect()
 }
 
 fn key(number: usize) -> String {
@@ -86,13 +86,13 @@ fn set(client: &mut Client, number: usize) -> Reply {
 }
 
 /// Asserts that `line` is rejected because the disk is full.
-fn expect_refused(client: &mut Client, line: &str) {
+fn assert_rejected(client: &mut Client, line: &str) {
     let reply = client.run(line);
     assert!(matches!(&reply, Reply::Error(error) if error.starts_with(MISCONF)), "{line}: {reply:?}");
 }
 
 /// Writes keys starting at `first` until a write is rejected. Returns the number of the rejected key.
-fn fill_up(client: &mut Client, first: usize) -> usize {
+fn write_until_full(client: &mut Client, first: usize) -> usize {
     for number in first..first + 100_000 {
         let reply = set(client, number);
         if reply != Reply::ok() {
@@ -104,94 +104,94 @@ fn fill_up(client: &mut Client, first: usize) -> usize {
 }
 
 /// Starts a single node with its store on a disk of `mebibytes`, and writes the key `counter`.
-fn serve_on(mebibytes: u32) -> Option<(TempDir, Node, SmallDisk, Client)> {
+fn start_on_small_disk(mebibytes: u32) -> Option<(TempDir, Node, SmallDisk, Client)> {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::new(dir.path(), "node");
     let disk = SmallDisk::mount(node.store_dir(), mebibytes)?;
     node.start(&FLAGS);
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually_equals("the node serves requests", &Reply::ok(), || client.run("SET counter 7"));
     Some((dir, node, disk, client))
 }
 
-fn expect(client: &mut Client, numbers: impl Iterator<Item = usize>) {
+fn assert_values(client: &mut Client, numbers: impl Iterator<Item = usize>) {
     for number in numbers {
         assert!(client.run(&format!("GET {}", key(number))) == Reply::Bulk(value(number)), "{}", key(number));
     }
 }
 
 #[test]
-fn a_full_disk_stops_writes_alone_and_they_return_with_the_space() {
-    let Some((_dir, mut node, disk, mut client)) = serve_on(100) else { return };
-    let refused = fill_up(&mut client, 0);
-    assert!(refused > 200, "{refused}");
-    expect(&mut client, 0..refused);
+fn a_full_disk_rejects_only_writes_until_space_is_freed() {
+    let Some((_dir, mut node, disk, mut client)) = start_on_small_disk(100) else { return };
+    let rejected = write_until_full(&mut client, 0);
+    assert!(rejected > 200, "{rejected}");
+    assert_values(&mut client, 0..rejected);
     // Compaction starts now and frees space, which the filler files consume.
-    let mut others = Vec::new();
-    let mut refusals = 0;
+    let mut fillers = Vec::new();
+    let mut rejections = 0;
     eventually("the disk stays full", || {
-        others.push(disk.fill(20, others.len()));
-        refusals = if client.run("SET counter 7") == Reply::ok() { 0 } else { refusals + 1 };
-        if refusals > 100 { Ok(()) } else { Err(refusals) }
+        fillers.push(disk.fill(20, fillers.len()));
+        rejections = if client.run("SET counter 7") == Reply::ok() { 0 } else { rejections + 1 };
+        if rejections > 100 { Ok(()) } else { Err(rejections) }
     });
     for line in ["INCR counter", "APPEND counter 1", "SET other v", "EXPIRE counter 100", "MSET a 1 b 2"] {
-        expect_refused(&mut client, line);
+        assert_rejected(&mut client, line);
     }
     assert_eq!(client.run("GET counter"), Reply::bulk("7"));
-    assert_eq!(client.run("DBSIZE"), count(refused + 1), "rejected writes have no effect");
+    assert_eq!(client.run("DBSIZE"), count(rejected + 1), "rejected writes have no effect");
     let warnings = client.run("GYRE STATUS").field("warnings").cloned().unwrap().array();
     assert!(warnings.into_iter().any(|warning| warning.text().contains("the disk is full")));
     let info = client.run("INFO gyre").text();
     assert!(info.contains("health:unavailable"), "no other node can accept the writes: {info}");
 
     // Fill the remaining space, down to the last byte.
-    others.push(disk.fill(0, others.len()));
-    expect(&mut client, 0..refused);
-    expect_refused(&mut client, "SET other v");
+    fillers.push(disk.fill(0, fillers.len()));
+    assert_values(&mut client, 0..rejected);
+    assert_rejected(&mut client, "SET other v");
     node.kill();
     node.restart();
-    let mut client = node.client_soon();
+    let mut client = node.client_when_ready();
     eventually("reads succeed after a restart", || match client.run("GET counter") {
         reply if reply == Reply::bulk("7") => Ok(()),
         reply => Err(reply),
     });
-    expect(&mut client, 0..refused);
-    expect_refused(&mut client, "SET other v");
+    assert_values(&mut client, 0..rejected);
+    assert_rejected(&mut client, "SET other v");
     let errors = node.log().lines().filter(|line| line.contains("ERROR")).count();
     assert!(errors <= 4, "{errors} errors in the log:\n{}", node.log());
 
-    for other in others {
-        fs::remove_file(other).unwrap();
+    for filler in fillers {
+        fs::remove_file(filler).unwrap();
     }
     disk.enlarge(160);
     eventually_equals("writes succeed again", &Reply::ok(), || client.run("SET other v"));
     assert_eq!(client.run("INCR counter"), Reply::Integer(8));
-    let refused = fill_up(&mut client, refused);
-    expect(&mut client, 0..refused);
+    let rejected = write_until_full(&mut client, rejected);
+    assert_values(&mut client, 0..rejected);
 }
 
 /// Compacting the remaining data needs space too, and little is free.
 #[test]
-fn what_a_user_deletes_makes_room() {
-    let Some((_dir, _node, _disk, mut client)) = serve_on(160) else { return };
-    let refused = fill_up(&mut client, 0);
-    for number in 10..refused {
+fn deleting_keys_frees_disk_space() {
+    let Some((_dir, _node, _disk, mut client)) = start_on_small_disk(160) else { return };
+    let rejected = write_until_full(&mut client, 0);
+    for number in 10..rejected {
         assert_eq!(client.run(&format!("DEL {}", key(number))), Reply::Integer(1));
     }
     eventually_equals("deletions free disk space", &Reply::ok(), || set(&mut client, 10));
-    expect(&mut client, 0..11);
-    let refused = fill_up(&mut client, refused);
+    assert_values(&mut client, 0..11);
+    let rejected = write_until_full(&mut client, rejected);
     assert_eq!(client.run("FLUSHALL"), Reply::ok());
-    eventually_equals("a flush frees disk space", &Reply::ok(), || set(&mut client, refused));
+    eventually_equals("a flush frees disk space", &Reply::ok(), || set(&mut client, rejected));
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
 }
 
 #[test]
-fn others_take_the_writes_of_a_node_whose_disk_is_full() {
+fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     let disk = RefCell::new(None);
     // Hints are replayed only once no request from their time can still be in flight.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
-    let mut cluster = Cluster::start_as(3, &flags, |index, dir, name| {
+    let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);
         if index == 2 {
             *disk.borrow_mut() = SmallDisk::mount(node.store_dir(), 100);
@@ -212,7 +212,7 @@ fn others_take_the_writes_of_a_node_whose_disk_is_full() {
     }
     for client in &mut clients {
         eventually_equals("the full disk is reported", &1, || health(client));
-        expect(client, (0..keys).step_by(7));
+        assert_values(client, (0..keys).step_by(7));
         assert_eq!(client.run("DBSIZE"), count(keys + 1));
     }
     disk.enlarge(1_000);
@@ -227,7 +227,7 @@ fn others_take_the_writes_of_a_node_whose_disk_is_full() {
     }
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    cluster.wait_noticed(&[0, 1]);
+    cluster.wait_until_marked_down(&[0, 1]);
     assert_eq!(clients[2].run("CONSISTENCY ONE"), Reply::ok());
-    expect(&mut clients[2], 0..keys);
+    assert_values(&mut clients[2], 0..keys);
 }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::support::{Cluster, Reply};
-use crate::verify::disagreeing;
+use crate::verify::diverged_keys;
 
 const KEYS: usize = 200_000;
 const CHANGED: usize = 100_000;
@@ -40,7 +40,7 @@ fn number(reply: &Reply, name: &str) -> i64 {
 }
 
 /// The bytes and rows that anti-entropy on `nodes` has sent since they started.
-fn sums(cluster: &Cluster, nodes: &[usize]) -> (i64, i64) {
+fn repair_traffic(cluster: &Cluster, nodes: &[usize]) -> (i64, i64) {
     let sum = |name: &str| nodes.iter().map(|&node| number(&status(cluster, node), name)).sum();
     (sum("bytes-sent"), sum("rows-sent"))
 }
@@ -68,28 +68,28 @@ fn wait_done(cluster: &Cluster) -> Duration {
 }
 
 #[test]
-fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
+fn anti_entropy_alone_repairs_a_node_that_missed_110_000_writes() {
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-rate", RATE]);
     send(&cluster, (0..KEYS).map(|n| format!("SET {} before-{n}", key(n))));
     // Let in-flight writes arrive. No replica has missed a write yet.
     wait_done(&cluster);
     cluster.nodes[2].kill();
-    cluster.wait_noticed(&[2]);
+    cluster.wait_until_marked_down(&[2]);
     let changed = (0..CHANGED).map(|n| format!("SET {} after-{n}", key(n * 17 % KEYS)));
     let deleted = (0..DELETED).map(|n| format!("DEL {}", key((CHANGED + n) * 17 % KEYS)));
     send(&cluster, changed.chain(deleted));
     for node in [0, 1] {
         assert_eq!(number(&cluster.client(node).run("GYRE HINTS"), "stored"), 0, "hints are disabled");
     }
-    let before = sums(&cluster, &[0, 1]);
+    let before = repair_traffic(&cluster, &[0, 1]);
     cluster.nodes[2].restart();
-    cluster.wait_formed();
-    let took = wait_done(&cluster);
-    let after = sums(&cluster, &[0, 1, 2]);
+    cluster.wait_until_ready();
+    let elapsed = wait_done(&cluster);
+    let after = repair_traffic(&cluster, &[0, 1, 2]);
     let (bytes, rows) = (after.0 - before.0, after.1 - before.1);
     // Inspect each replica directly, which does not trigger read repair.
     let keys: Vec<String> = (0..KEYS).map(key).collect();
-    let differing = disagreeing(&mut cluster.client(1), &keys);
+    let differing = diverged_keys(&mut cluster.client(1), &keys);
     assert!(differing.is_empty(), "{} keys differ, such as {}", differing.len(), differing[0]);
     let mut returned = cluster.client(2);
     assert_eq!(returned.run("CONSISTENCY ONE"), Reply::ok());
@@ -104,7 +104,7 @@ fn repair_alone_brings_a_node_up_to_date_that_missed_110_000_writes() {
         io::stderr(),
         "\n{CHANGED} of {KEYS} keys were updated and {DELETED} deleted while a node was down, without hints; replicas converged \
          {:.1} s after its restart (at {RATE} records/s), {rows} rows and {bytes} bytes sent by all nodes\n",
-        took.as_secs_f64()
+        elapsed.as_secs_f64()
     );
     assert!(rows <= i64::try_from((CHANGED + DELETED) * 11 / 10 + 100).unwrap(), "{rows} rows");
 }

@@ -4,46 +4,46 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::load::{self, Group, Level, Work};
+use crate::load::{self, Group, Level, LoadKind};
 use crate::processes::{FLAGS, addresses};
-use crate::report::conclude;
+use crate::report::verify_and_report;
 use crate::support::{Client, Cluster, Reply};
 
 /// After this time, an unresponsive node or link no longer fails requests: one second, plus a margin for a
 /// busy machine.
-pub(crate) const NOTICED_WITHIN: Duration = Duration::from_millis(1_800);
+pub(crate) const DETECTION_TIME_MAX: Duration = Duration::from_millis(1_800);
 /// How long the node stays frozen: too short for gossip to mark it down.
 const FROZEN_FOR: Duration = Duration::from_secs(8);
 /// The number of operations that each group completes between two steps of a scenario.
-const SOME: u64 = 60;
+const OPERATIONS_PER_STEP: u64 = 60;
 
 #[test]
-fn a_frozen_node_costs_the_clients_of_the_others_a_second() {
+fn a_frozen_node_delays_clients_of_other_nodes_by_about_a_second() {
     let mut cluster = Cluster::start_with(3, FLAGS);
     let others = [addresses(&cluster)[0], addresses(&cluster)[2]];
     let group =
-        |work| Group { side: "", level: Level::SloppyQuorum, work, nodes: others.to_vec(), clients: 4 };
-    let groups = [Work::Registers, Work::Counters, Work::Changes].map(group);
+        |kind| Group { side: "", level: Level::SloppyQuorum, kind, nodes: others.to_vec(), clients: 4 };
+    let groups = [LoadKind::Registers, LoadKind::Counters, LoadKind::ReadModifyWrites].map(group);
     let mut served = Instant::now()..Instant::now();
     let groups = load::run(&groups, |progress| {
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
         let frozen_at = Instant::now();
         cluster.nodes[1].freeze();
         thread::sleep(FROZEN_FOR);
-        served = frozen_at + NOTICED_WITHIN..Instant::now();
+        served = frozen_at + DETECTION_TIME_MAX..Instant::now();
         cluster.nodes[1].thaw();
-        cluster.wait_formed();
-        progress.wait_for(SOME);
+        cluster.wait_until_ready();
+        progress.wait_for(OPERATIONS_PER_STEP);
     });
-    conclude("SIGSTOP, clients of the others", &mut cluster, groups).expect_prompt(&served);
+    verify_and_report("SIGSTOP, clients of the others", &mut cluster, groups).assert_low_latency(&served);
 }
 
 /// No request was sent since the node froze. Failure detection must not depend on the first command failing.
 #[test]
-fn a_node_that_froze_unnoticed_fails_no_command() {
+fn a_node_that_froze_while_idle_causes_no_failed_command() {
     let cluster = Cluster::start_with(3, FLAGS);
     cluster.nodes[1].freeze();
-    thread::sleep(NOTICED_WITHIN);
+    thread::sleep(DETECTION_TIME_MAX);
     for node in [0, 2] {
         // Connections are assigned to workers round-robin.
         let mut clients: Vec<Client> = (0..4).map(|_| cluster.client(node)).collect();
@@ -58,10 +58,10 @@ fn a_node_that_froze_unnoticed_fails_no_command() {
                 (format!("INCR k:{key}"), Reply::Integer(1)),
                 (format!("DEL k:{key}"), Reply::Integer(1)),
             ] {
-                let asked = Instant::now();
+                let sent_at = Instant::now();
                 assert_eq!(client.run(&line), expected, "{line}");
-                let took = asked.elapsed();
-                assert!(took < NOTICED_WITHIN, "{line} took {took:?}");
+                let elapsed = sent_at.elapsed();
+                assert!(elapsed < DETECTION_TIME_MAX, "{line} took {elapsed:?}");
             }
         }
     }

@@ -19,12 +19,12 @@ pub(crate) struct Register {
     pub(crate) attempted: u64,
     /// Set when a request got no reply. A frozen node may execute it at any time, with a newer version than
     /// later writes, so the client stops writing this key to keep its final value checkable.
-    pub(crate) retired: bool,
+    pub(crate) is_retired: bool,
 }
 
 impl Register {
     pub(crate) fn new(key: String) -> Register {
-        Register { key, acknowledged: 0, attempted: 0, retired: false }
+        Register { key, acknowledged: 0, attempted: 0, is_retired: false }
     }
 
     /// Whether a read may return `value`: the newest acknowledged write, or one sent later.
@@ -77,7 +77,7 @@ pub(crate) struct Ledger {
     pub(crate) acknowledged: u64,
     pub(crate) failures: Failures,
     /// Operations that failed on every retry and on every node.
-    pub(crate) given_up: u64,
+    pub(crate) abandoned: u64,
     /// Reads that returned less than a value previously acknowledged to the same client.
     pub(crate) stale: u64,
     /// Replies that no fault explains.
@@ -95,7 +95,7 @@ pub(crate) struct Ledger {
 pub(crate) struct GroupLedger {
     pub(crate) group: Group,
     pub(crate) ledger: Ledger,
-    pub(crate) began: Instant,
+    pub(crate) started: Instant,
     pub(crate) ended: Instant,
 }
 
@@ -106,7 +106,7 @@ impl Ledger {
             counters: BTreeMap::new(),
             acknowledged: 0,
             failures: Failures::default(),
-            given_up: 0,
+            abandoned: 0,
             stale: 0,
             unexpected: Vec::new(),
             successes: Vec::new(),
@@ -116,11 +116,11 @@ impl Ledger {
         }
     }
 
-    pub(crate) fn succeeded(&mut self, began: Instant) {
+    pub(crate) fn succeeded(&mut self, started: Instant) {
         let now = Instant::now();
         self.acknowledged += 1;
         self.successes.push(now);
-        self.slowest = self.slowest.max(now - began);
+        self.slowest = self.slowest.max(now - started);
     }
 
     /// Merges in the ledger of another client of the group.
@@ -133,7 +133,7 @@ impl Ledger {
         self.failures.unavailable += other.failures.unavailable;
         self.failures.timeout += other.failures.timeout;
         self.failures.connection += other.failures.connection;
-        self.given_up += other.given_up;
+        self.abandoned += other.abandoned;
         self.stale += other.stale;
         self.unexpected.extend(other.unexpected);
         self.successes.extend(other.successes);
@@ -147,7 +147,7 @@ impl GroupLedger {
     /// The lengths of the gaps in which no operation of the group succeeded, in chronological order.
     pub(crate) fn unavailable(&self) -> Vec<Duration> {
         let mut times = self.ledger.successes.clone();
-        times.push(self.began);
+        times.push(self.started);
         times.push(self.ended);
         times.sort_unstable();
         times.windows(2).map(|pair| pair[1] - pair[0]).filter(|gap| *gap >= UNAVAILABLE_MIN).collect()
@@ -165,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn times_without_success_are_found_at_the_ends_too() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
+    fn unavailability_is_also_detected_at_the_start_and_end_of_a_run() {
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
         let mut ledger = Ledger::new();
         ledger.successes = vec![at(350), at(300), at(900)];
-        let group = Group::of_each(&[Level::One], &[]).remove(0);
-        let group = GroupLedger { group, ledger, began, ended: at(1_000) };
+        let group = Group::for_levels(&[Level::One], &[]).remove(0);
+        let group = GroupLedger { group, ledger, started, ended: at(1_000) };
         assert_eq!(group.unavailable(), [300, 550, 100].map(Duration::from_millis));
     }
 }

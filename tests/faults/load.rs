@@ -11,14 +11,14 @@ use crate::support::{Client, Reply, eventually};
 
 /// The client's timeout for a connection or a reply. It is longer than the time that servers allow for a
 /// request.
-const REPLY_TIME_MAX: Duration = Duration::from_millis(2_500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long a client retries one operation before it gives up.
 const OPERATION_TIME_MAX: Duration = Duration::from_secs(10);
 /// The pause between two operations of a client, so that CPU overload on a two-core machine does not become
 /// the fault.
 const PACE: Duration = Duration::from_millis(5);
 /// The delay before a retry.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The number of registers that a client writes round-robin.
 const REGISTERS: usize = 20;
 /// The number of counters that the clients of a group increment round-robin.
@@ -46,22 +46,22 @@ impl Level {
 /// They run in separate clients, so that a blocked increment does not hide the availability of reads and
 /// writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum LoadKind {
     /// SET and GET.
     Registers,
     /// INCR.
     Counters,
     /// SET NX, APPEND and DEL. The resulting values are not verified, because a key may briefly have two
     /// primaries.
-    Changes,
+    ReadModifyWrites,
 }
 
-impl Work {
+impl LoadKind {
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Work::Registers => "SET, GET",
-            Work::Counters => "INCR",
-            Work::Changes => "SET NX, APPEND, DEL",
+            LoadKind::Registers => "SET, GET",
+            LoadKind::Counters => "INCR",
+            LoadKind::ReadModifyWrites => "SET NX, APPEND, DEL",
         }
     }
 }
@@ -72,7 +72,7 @@ pub(crate) struct Group {
     /// The clients' side of a partition, if several groups have the same level and workload.
     pub(crate) side: &'static str,
     pub(crate) level: Level,
-    pub(crate) work: Work,
+    pub(crate) kind: LoadKind,
     /// The nodes that the clients use. Each client starts at a different one.
     pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) clients: usize,
@@ -80,9 +80,12 @@ pub(crate) struct Group {
 
 impl Group {
     /// Creates a register group and a counter group for each of `levels`, each with one client per node.
-    pub(crate) fn of_each(levels: &[Level], nodes: &[SocketAddr]) -> Vec<Group> {
-        let of = |level, work| Group { side: "", level, work, clients: nodes.len(), nodes: nodes.to_vec() };
-        levels.iter().flat_map(|level| [of(*level, Work::Registers), of(*level, Work::Counters)]).collect()
+    pub(crate) fn for_levels(levels: &[Level], nodes: &[SocketAddr]) -> Vec<Group> {
+        let of = |level, kind| Group { side: "", level, kind, clients: nodes.len(), nodes: nodes.to_vec() };
+        levels
+            .iter()
+            .flat_map(|level| [of(*level, LoadKind::Registers), of(*level, LoadKind::Counters)])
+            .collect()
     }
 
     /// Labels the group with `side`, to distinguish it from others with the same level and workload.
@@ -97,7 +100,7 @@ impl Group {
 
     /// The prefix of the group's counter keys. Groups on different sides increment the same counters.
     fn common_name(&self) -> String {
-        format!("{} {}", self.level.name(), self.work.name()).replace([' ', ','], "-").to_lowercase()
+        format!("{} {}", self.level.name(), self.kind.name()).replace([' ', ','], "-").to_lowercase()
     }
 }
 
@@ -135,7 +138,7 @@ pub(crate) fn run(groups: &[Group], fault: impl FnOnce(&Progress)) -> Vec<GroupL
         acknowledged: groups.iter().map(|_| AtomicU64::new(0)).collect(),
         stop: AtomicBool::new(false),
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let ledgers = thread::scope(|scope| {
         let stop = StopAtEnd(&progress);
         let clients = groups.iter().enumerate().flat_map(|(index, group)| {
@@ -153,7 +156,7 @@ pub(crate) fn run(groups: &[Group], fault: impl FnOnce(&Progress)) -> Vec<GroupL
         let mut ledger = Ledger::new();
         let own = ledgers.iter().filter(|(of, _)| *of == index);
         own.for_each(|(_, client)| ledger.add(client.clone()));
-        GroupLedger { group: group.clone(), ledger, began, ended }
+        GroupLedger { group: group.clone(), ledger, started, ended }
     };
     groups.iter().enumerate().map(of_group).collect()
 }
@@ -162,7 +165,7 @@ pub(crate) fn run(groups: &[Group], fault: impl FnOnce(&Progress)) -> Vec<GroupL
 enum Attempt {
     Done(Reply),
     /// Nothing was sent to any replica.
-    Refused,
+    Rejected,
     /// The coordinator timed out. Any row that it wrote has a version from before the timeout.
     TimedOut,
     /// The outcome is unknown, and a frozen node may still execute the request. `sent` is whether the request
@@ -184,7 +187,7 @@ struct LoadClient<'a> {
     connection: Option<Client>,
     /// The registers that are not retired.
     registers: Vec<Register>,
-    registers_made: usize,
+    registers_created: usize,
     ledger: Ledger,
 }
 
@@ -198,7 +201,7 @@ impl<'a> LoadClient<'a> {
             at: number % group.nodes.len(),
             connection: None,
             registers: Vec::new(),
-            registers_made: 0,
+            registers_created: 0,
             ledger: Ledger::new(),
         };
         client.registers = (0..REGISTERS).map(|_| client.new_register()).collect();
@@ -206,20 +209,20 @@ impl<'a> LoadClient<'a> {
     }
 
     fn new_register(&mut self) -> Register {
-        self.registers_made += 1;
-        Register::new(format!("{}:{}:{}", self.group.name(), self.number, self.registers_made))
+        self.registers_created += 1;
+        Register::new(format!("{}:{}:{}", self.group.name(), self.number, self.registers_created))
     }
 
     /// Runs operations until the stop flag is set.
     fn run(mut self) -> Ledger {
         let mut step = 0;
         while !self.progress.stop.load(Ordering::Relaxed) {
-            match self.group.work {
+            match self.group.kind {
                 // Each register is written twice, then read.
-                Work::Registers if step % 3 < 2 => self.write(step / 3 % REGISTERS),
-                Work::Registers => self.read(step / 3 % REGISTERS),
-                Work::Counters => self.count(step % COUNTERS),
-                Work::Changes => self.change(step),
+                LoadKind::Registers if step % 3 < 2 => self.write(step / 3 % REGISTERS),
+                LoadKind::Registers => self.read(step / 3 % REGISTERS),
+                LoadKind::Counters => self.increment(step % COUNTERS),
+                LoadKind::ReadModifyWrites => self.run_rmw(step),
             }
             step += 1;
             thread::sleep(PACE);
@@ -231,29 +234,29 @@ impl<'a> LoadClient<'a> {
     fn write(&mut self, slot: usize) {
         let (key, value) = (self.registers[slot].key.clone(), self.registers[slot].attempted + 1);
         let line = format!("SET {key} {value}");
-        let is_done = self.operate(&line, |client, attempt| {
+        let is_done = self.run_with_retries(&line, |client, attempt| {
             let register = &mut client.registers[slot];
             match attempt {
                 Attempt::Done(reply) if *reply == Reply::ok() => {
                     (register.acknowledged, register.attempted) = (value, value);
                 }
                 Attempt::Done(_) => return false,
-                Attempt::Refused | Attempt::Lost { sent: false } => {}
+                Attempt::Rejected | Attempt::Lost { sent: false } => {}
                 Attempt::TimedOut => register.attempted = value,
-                Attempt::Lost { sent: true } => (register.attempted, register.retired) = (value, true),
+                Attempt::Lost { sent: true } => (register.attempted, register.is_retired) = (value, true),
             }
             true
         });
-        if !is_done || self.registers[slot].retired {
+        if !is_done || self.registers[slot].is_retired {
             let fresh = self.new_register();
             let retired = std::mem::replace(&mut self.registers[slot], fresh);
             self.ledger.registers.push(retired);
         }
     }
 
-    fn count(&mut self, number: usize) {
+    fn increment(&mut self, number: usize) {
         let key = format!("{}:{number}", self.group.common_name());
-        self.operate(&format!("INCR {key}"), |client, attempt| {
+        self.run_with_retries(&format!("INCR {key}"), |client, attempt| {
             let counter: &mut Counter = client.ledger.counters.entry(key.clone()).or_default();
             match attempt {
                 Attempt::Done(Reply::Integer(_)) => {
@@ -261,21 +264,21 @@ impl<'a> LoadClient<'a> {
                     counter.attempted += 1;
                 }
                 Attempt::Done(_) => return false,
-                Attempt::Refused | Attempt::Lost { sent: false } => {}
+                Attempt::Rejected | Attempt::Lost { sent: false } => {}
                 Attempt::TimedOut | Attempt::Lost { sent: true } => counter.attempted += 1,
             }
             true
         });
     }
 
-    fn change(&mut self, step: usize) {
+    fn run_rmw(&mut self, step: usize) {
         let key = format!("{}:{}:changed:{}", self.group.name(), self.number, step / 3 % COUNTERS);
         let line = match step % 3 {
             0 => format!("SET {key} v NX"),
             1 => format!("APPEND {key} w"),
             _ => format!("DEL {key}"),
         };
-        self.operate(&line, |_, attempt| match attempt {
+        self.run_with_retries(&line, |_, attempt| match attempt {
             Attempt::Done(reply) => matches!(reply, Reply::Simple(_) | Reply::Null | Reply::Integer(_)),
             _ => true,
         });
@@ -285,7 +288,7 @@ impl<'a> LoadClient<'a> {
     /// value.
     fn read(&mut self, slot: usize) {
         let line = format!("GET {}", self.registers[slot].key);
-        self.operate(&line, |client, attempt| {
+        self.run_with_retries(&line, |client, attempt| {
             let Attempt::Done(reply) = attempt else { return true };
             let Some(value) = number(reply) else { return false };
             if !client.registers[slot].allows(value) {
@@ -298,23 +301,27 @@ impl<'a> LoadClient<'a> {
     /// Retries `line` on successive nodes until it succeeds or [`OPERATION_TIME_MAX`] elapses. Returns
     /// whether it succeeded. The callback runs after every attempt, and returns whether the reply is valid for
     /// the command.
-    fn operate(&mut self, line: &str, mut note: impl FnMut(&mut Self, &Attempt) -> bool) -> bool {
-        let began = Instant::now();
-        while began.elapsed() < OPERATION_TIME_MAX {
-            let asked = Instant::now();
+    fn run_with_retries(
+        &mut self,
+        line: &str,
+        mut on_attempt: impl FnMut(&mut Self, &Attempt) -> bool,
+    ) -> bool {
+        let started = Instant::now();
+        while started.elapsed() < OPERATION_TIME_MAX {
+            let sent_at = Instant::now();
             let attempt = self.attempt(line);
-            self.ledger.longest_attempt = self.ledger.longest_attempt.max(asked.elapsed());
-            if !note(self, &attempt) {
-                self.ledger.unexpected.push(format!("{line}: {}", shown(&attempt)));
+            self.ledger.longest_attempt = self.ledger.longest_attempt.max(sent_at.elapsed());
+            if !on_attempt(self, &attempt) {
+                self.ledger.unexpected.push(format!("{line}: {}", describe(&attempt)));
                 return false;
             }
             match attempt {
                 Attempt::Done(_) => {
-                    self.ledger.succeeded(began);
+                    self.ledger.succeeded(started);
                     self.progress.acknowledged[self.index].fetch_add(1, Ordering::Relaxed);
                     return true;
                 }
-                Attempt::Refused => self.ledger.failures.unavailable += 1,
+                Attempt::Rejected => self.ledger.failures.unavailable += 1,
                 Attempt::TimedOut => self.ledger.failures.timeout += 1,
                 Attempt::Lost { .. } => {
                     self.ledger.failures.connection += 1;
@@ -322,15 +329,15 @@ impl<'a> LoadClient<'a> {
                 }
             }
             self.ledger.failed_at.push(Instant::now());
-            self.move_on();
-            thread::sleep(RETRY);
+            self.fail_over();
+            thread::sleep(RETRY_DELAY);
         }
-        self.ledger.given_up += 1;
+        self.ledger.abandoned += 1;
         false
     }
 
     /// Fails over to the next node.
-    fn move_on(&mut self) {
+    fn fail_over(&mut self) {
         if self.group.nodes.len() > 1 {
             self.at = (self.at + 1) % self.group.nodes.len();
             self.connection = None;
@@ -343,7 +350,7 @@ impl<'a> LoadClient<'a> {
         }
         let Some(connection) = self.connection.as_mut() else { return Attempt::Lost { sent: false } };
         match connection.try_run(line) {
-            Ok(Reply::Error(text)) if text.starts_with("UNAVAILABLE ") => Attempt::Refused,
+            Ok(Reply::Error(text)) if text.starts_with("UNAVAILABLE ") => Attempt::Rejected,
             Ok(Reply::Error(text)) if text.starts_with("TIMEOUT ") => Attempt::TimedOut,
             Ok(reply) => Attempt::Done(reply),
             Err(_) => Attempt::Lost { sent: true },
@@ -352,7 +359,7 @@ impl<'a> LoadClient<'a> {
 
     /// Connects to the current node and sets the group's consistency level.
     fn connect(&self) -> Option<Client> {
-        let mut client = Client::connect_within(self.group.nodes[self.at], REPLY_TIME_MAX).ok()?;
+        let mut client = Client::connect_with_timeout(self.group.nodes[self.at], REPLY_TIMEOUT).ok()?;
         let reply = client.try_run(&format!("CONSISTENCY {}", self.group.level.name())).ok()?;
         assert_eq!(reply, Reply::ok(), "CONSISTENCY must succeed");
         Some(client)
@@ -369,10 +376,10 @@ pub(crate) fn number(reply: &Reply) -> Option<u64> {
     }
 }
 
-fn shown(attempt: &Attempt) -> String {
+fn describe(attempt: &Attempt) -> String {
     match attempt {
         Attempt::Done(reply) => format!("{reply:?}"),
-        Attempt::Refused => "rejected".into(),
+        Attempt::Rejected => "rejected".into(),
         Attempt::TimedOut => "timed out".into(),
         Attempt::Lost { .. } => "no reply".into(),
     }

@@ -18,9 +18,9 @@
     reason = "a panic fails the test"
 )]
 
+mod bit_rot;
 mod cart;
 mod clocks;
-mod dice;
 mod disk;
 mod drift;
 mod frozen;
@@ -31,13 +31,13 @@ mod load;
 mod network;
 mod processes;
 mod report;
-mod rot;
+mod rng;
 mod serial;
 mod sloppy;
 mod storm;
 #[path = "../support/mod.rs"]
 mod support;
+mod switch;
 mod topology;
 mod tracking;
 mod verify;
-mod wire;

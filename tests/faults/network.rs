@@ -12,7 +12,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::support::{Cluster, Node};
-use crate::wire::{Condition, Wire, tun_device};
+use crate::switch::{LinkCondition, Switch, tun_device};
 
 /// The last byte of the test process's address.
 const CLIENTS: u8 = 254;
@@ -25,7 +25,7 @@ pub(crate) struct Network {
     namespaces: Vec<String>,
     /// The device in this process's own namespace.
     own_device: String,
-    wire: Wire,
+    switch: Switch,
 }
 
 impl Network {
@@ -55,12 +55,13 @@ impl Network {
         // A concurrent test run most likely gets a different subnet.
         let subnet = (process as u8).wrapping_mul(17).wrapping_add(number);
         let name = |host: usize| format!("{PREFIX}{process}-{number}-{host}");
-        let device = |name: &str| tun_device(name).map_err(|error| format!("cannot create a TUN device: {error}"));
-        let mut made = Made::default();
+        let device =
+            |name: &str| tun_device(name).map_err(|error| format!("cannot create a TUN device: {error}"));
+        let mut guard = NamespaceGuard::default();
         let mut devices = Vec::new();
         for host in 0..nodes {
             let name = &name(host);
-            made.namespace(name)?;
+            guard.namespace(name)?;
             devices.push(device(name)?);
             ip(&["link", "set", name, "netns", name])?;
             let address = format!("{}/24", address(subnet, host_byte(host)));
@@ -73,31 +74,31 @@ impl Network {
         let own_address = format!("{}/24", address(subnet, CLIENTS));
         ip(&["address", "add", &own_address, "dev", &own_device])?;
         ip(&["link", "set", &own_device, "up"])?;
-        let wire = Wire::start(devices, move |[.., third, last]| match last {
+        let switch = Switch::start(devices, move |[.., third, last]| match last {
             _ if third != subnet => None,
             CLIENTS => Some(nodes),
             last => usize::from(last).checked_sub(1).filter(|host| *host < nodes),
         });
-        Ok(Network { subnet, namespaces: std::mem::take(&mut made.0), own_device, wire })
+        Ok(Network { subnet, namespaces: std::mem::take(&mut guard.0), own_device, switch })
     }
 
     /// Starts a cluster with one node in each namespace, all with `flags`, and waits for it to bootstrap.
     pub(crate) fn cluster(&self, flags: &[&str]) -> Cluster {
         let needed = ["--cluster-secret", "between namespaces", "--protected-mode", "no"];
-        Cluster::start_as(
+        Cluster::start_with_builder(
             self.namespaces.len(),
             &[&needed, flags].concat(),
             |index, dir: &Path, name: &str| {
-                Node::inside(&self.namespaces[index], address(self.subnet, host_byte(index)), dir, name)
+                Node::in_namespace(&self.namespaces[index], address(self.subnet, host_byte(index)), dir, name)
             },
         )
     }
 
     /// Applies `condition` to packets from the nodes in `from` to the nodes in `to`.
-    pub(crate) fn set(&self, from: &[usize], to: &[usize], condition: Condition) {
+    pub(crate) fn set(&self, from: &[usize], to: &[usize], condition: LinkCondition) {
         for from in from {
             for to in to.iter().filter(|to| *to != from) {
-                self.wire.set(*from, *to, condition);
+                self.switch.set(*from, *to, condition);
             }
         }
     }
@@ -110,18 +111,18 @@ impl Network {
 
     /// Drops all packets from the nodes in `from` to the nodes in `to`.
     pub(crate) fn cut_one_way(&self, from: &[usize], to: &[usize]) {
-        self.set(from, to, Condition { cut: true, ..Condition::default() });
+        self.set(from, to, LinkCondition { cut: true, ..LinkCondition::default() });
     }
 
     /// Applies `condition` between every pair of nodes.
-    pub(crate) fn set_all(&self, condition: Condition) {
+    pub(crate) fn set_all(&self, condition: LinkCondition) {
         let nodes: Vec<usize> = (0..self.namespaces.len()).collect();
         self.set(&nodes, &nodes, condition);
     }
 
     /// Removes all network faults.
     pub(crate) fn heal(&self) {
-        self.set_all(Condition::default());
+        self.set_all(LinkCondition::default());
     }
 }
 
@@ -130,20 +131,20 @@ impl Drop for Network {
         // The nodes have already stopped. Delete the devices first, so that threads reading from them fail
         // immediately.
         for name in &self.namespaces {
-            say_if_failed(&ip(&["-n", name, "link", "delete", name]));
-            say_if_failed(&ip(&["netns", "delete", name]));
+            log_cleanup_error(&ip(&["-n", name, "link", "delete", name]));
+            log_cleanup_error(&ip(&["netns", "delete", name]));
         }
-        say_if_failed(&ip(&["link", "delete", &self.own_device]));
-        self.wire.stop();
+        log_cleanup_error(&ip(&["link", "delete", &self.own_device]));
+        self.switch.stop();
     }
 }
 
 /// The namespaces created so far, which are deleted if the rest of the setup fails. A device is deleted when
 /// its file is closed.
 #[derive(Default)]
-struct Made(Vec<String>);
+struct NamespaceGuard(Vec<String>);
 
-impl Made {
+impl NamespaceGuard {
     fn namespace(&mut self, name: &str) -> Result<(), String> {
         ip(&["netns", "add", name])?;
         self.0.push(name.to_string());
@@ -151,10 +152,10 @@ impl Made {
     }
 }
 
-impl Drop for Made {
+impl Drop for NamespaceGuard {
     fn drop(&mut self) {
         for namespace in &self.0 {
-            say_if_failed(&ip(&["netns", "delete", namespace]));
+            log_cleanup_error(&ip(&["netns", "delete", namespace]));
         }
     }
 }
@@ -176,7 +177,7 @@ fn ip(arguments: &[&str]) -> Result<String, String> {
     Err(format!("ip {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-fn say_if_failed(result: &Result<String, String>) {
+fn log_cleanup_error(result: &Result<String, String>) {
     if let Err(error) = result {
         eprintln!("cleanup failed: {error}");
     }
@@ -191,7 +192,7 @@ fn remove_leftovers() {
         let is_ours =
             process.is_some_and(|id| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_digit()));
         if is_ours && process.is_some_and(|id| fs::metadata(format!("/proc/{id}")).is_err()) {
-            say_if_failed(&ip(&["netns", "delete", name]));
+            log_cleanup_error(&ip(&["netns", "delete", name]));
         }
     }
 }

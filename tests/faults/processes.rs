@@ -5,14 +5,14 @@ use std::thread;
 use std::time::Duration;
 
 use crate::load::{self, Group, Level};
-use crate::report::{Report, conclude};
+use crate::report::{Report, verify_and_report};
 use crate::support::{Cluster, Node, Reply};
 
 /// Production timeouts, instead of the longer ones that tests use on a busy machine.
 pub(crate) const FLAGS: &[&str] = &["--request-timeout-ms", "5000", "--stall-timeout-ms", "800"];
 /// The number of operations that each group completes between two steps of a scenario, so that there is load
 /// before, during and after a fault.
-const SOME: u64 = 60;
+const OPERATIONS_PER_STEP: u64 = 60;
 
 pub(crate) fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     cluster.nodes.iter().map(Node::address).collect()
@@ -20,7 +20,7 @@ pub(crate) fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 
 /// Clients at ONE and clients at QUORUM, through all nodes.
 pub(crate) fn both_levels(cluster: &Cluster) -> Vec<Group> {
-    Group::of_each(&[Level::One, Level::Quorum], &addresses(cluster))
+    Group::for_levels(&[Level::One, Level::Quorum], &addresses(cluster))
 }
 
 /// Kills and restarts one node after another under load, `rounds` times.
@@ -29,25 +29,25 @@ fn kill_in_a_loop(rounds: usize) {
     let groups = load::run(&both_levels(&cluster), |progress| {
         for round in 0..rounds {
             let victim = round % cluster.nodes.len();
-            progress.wait_for(SOME);
+            progress.wait_for(OPERATIONS_PER_STEP);
             cluster.nodes[victim].kill();
-            progress.wait_for(SOME);
+            progress.wait_for(OPERATIONS_PER_STEP);
             cluster.nodes[victim].restart();
-            cluster.wait_formed();
+            cluster.wait_until_ready();
         }
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
     });
-    conclude(&format!("kill -9 and restart, {rounds} times"), &mut cluster, groups);
+    verify_and_report(&format!("kill -9 and restart, {rounds} times"), &mut cluster, groups);
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_nodes_are_killed_in_a_loop() {
+fn no_acknowledged_write_is_lost_when_nodes_are_killed_in_a_loop() {
     kill_in_a_loop(6);
 }
 
 #[test]
 #[ignore = "long: make nightly"]
-fn nothing_acknowledged_is_lost_when_nodes_are_killed_forty_times() {
+fn no_acknowledged_write_is_lost_when_nodes_are_killed_forty_times() {
     kill_in_a_loop(40);
 }
 
@@ -55,24 +55,24 @@ fn nothing_acknowledged_is_lost_when_nodes_are_killed_forty_times() {
 fn freeze(time: Duration) {
     let mut cluster = Cluster::start_with(3, FLAGS);
     let groups = load::run(&both_levels(&cluster), |progress| {
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
         cluster.nodes[1].freeze();
         thread::sleep(time);
         cluster.nodes[1].thaw();
-        cluster.wait_formed();
-        progress.wait_for(SOME);
+        cluster.wait_until_ready();
+        progress.wait_for(OPERATIONS_PER_STEP);
     });
-    conclude(&format!("SIGSTOP for {} s", time.as_secs()), &mut cluster, groups);
+    verify_and_report(&format!("SIGSTOP for {} s", time.as_secs()), &mut cluster, groups);
 }
 
 #[test]
-fn a_node_frozen_for_5_s_costs_no_acknowledged_write() {
+fn freezing_a_node_for_5_s_loses_no_acknowledged_write() {
     freeze(Duration::from_secs(5));
 }
 
 #[test]
 #[ignore = "long: make nightly"]
-fn a_node_frozen_for_60_s_costs_no_acknowledged_write() {
+fn freezing_a_node_for_60_s_loses_no_acknowledged_write() {
     freeze(Duration::from_secs(60));
 }
 
@@ -80,34 +80,34 @@ fn a_node_frozen_for_60_s_costs_no_acknowledged_write() {
 /// succeed.
 pub(crate) fn rolling_restart(levels: &[Level]) -> Report {
     let mut cluster = Cluster::start_with(3, FLAGS);
-    let groups = load::run(&Group::of_each(levels, &addresses(&cluster)), |progress| {
+    let groups = load::run(&Group::for_levels(levels, &addresses(&cluster)), |progress| {
         for node in 0..cluster.nodes.len() {
-            progress.wait_for(SOME);
+            progress.wait_for(OPERATIONS_PER_STEP);
             assert!(cluster.nodes[node].terminate().success());
-            progress.wait_for(SOME);
+            progress.wait_for(OPERATIONS_PER_STEP);
             cluster.nodes[node].restart();
-            cluster.wait_formed();
+            cluster.wait_until_ready();
         }
-        progress.wait_for(SOME);
+        progress.wait_for(OPERATIONS_PER_STEP);
     });
-    let report = conclude("rolling restart", &mut cluster, groups);
-    report.expect_all_done();
+    let report = verify_and_report("rolling restart", &mut cluster, groups);
+    report.assert_all_succeeded();
     report
 }
 
 #[test]
-fn a_rolling_restart_loses_nothing_and_one_and_quorum_are_served_throughout() {
+fn a_rolling_restart_loses_no_write_and_keeps_one_and_quorum_available() {
     rolling_restart(&[Level::One, Level::Quorum]);
 }
 
 #[test]
-fn a_node_that_is_back_refuses_no_first_command() {
+fn a_restarted_node_accepts_its_first_command() {
     let mut cluster = Cluster::start_with(3, FLAGS);
     for index in 0..6 {
         let node = &mut cluster.nodes[index % 3];
         assert!(node.terminate().success());
         node.restart();
-        assert_eq!(node.client_soon().run(&format!("SET k{index} v")), Reply::ok());
-        cluster.wait_formed();
+        assert_eq!(node.client_when_ready().run(&format!("SET k{index} v")), Reply::ok());
+        cluster.wait_until_ready();
     }
 }

@@ -15,7 +15,7 @@ unavailable for, ms | slowest, ms |
 |---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
 /// One second, plus a margin for a busy machine.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(1_800);
+const REPLY_TIME_MAX: Duration = Duration::from_millis(1_800);
 
 /// The results of a scenario, per group.
 pub(crate) struct Report {
@@ -24,37 +24,37 @@ pub(crate) struct Report {
 
 impl Report {
     /// Asserts that every failed operation succeeded on a retry, on the same node or another.
-    pub(crate) fn expect_all_done(&self) {
+    pub(crate) fn assert_all_succeeded(&self) {
         for (group, _) in &self.groups {
             let name = group.group.name();
-            assert_eq!(group.ledger.given_up, 0, "{name}: an operation failed on every node");
+            assert_eq!(group.ledger.abandoned, 0, "{name}: an operation failed on every node");
         }
     }
 
     /// Asserts that no reply, including errors, took much longer than a second, and that no attempt failed
     /// during `served`.
-    pub(crate) fn expect_prompt(&self, served: &Range<Instant>) {
+    pub(crate) fn assert_low_latency(&self, served: &Range<Instant>) {
         for (group, _) in &self.groups {
             let (name, ledger) = (group.group.name(), &group.ledger);
             let longest = ledger.longest_attempt;
-            assert!(longest < ANSWERED_WITHIN, "{name}: a reply took {longest:?}");
+            assert!(longest < REPLY_TIME_MAX, "{name}: a reply took {longest:?}");
             let failed = ledger.failed_at.iter().filter(|at| served.contains(*at)).count();
             assert_eq!(failed, 0, "{name}: operations failed after the fault should have been detected");
         }
     }
 
     /// Asserts that hinted handoff had updated every replica before any read repair.
-    pub(crate) fn expect_nothing_behind(&self) {
+    pub(crate) fn assert_no_stale_replicas(&self) {
         for (group, verdict) in &self.groups {
-            assert_eq!(verdict.behind, 0, "{}: replicas diverged until read repair", group.group.name());
+            assert_eq!(verdict.diverged, 0, "{}: replicas diverged until read repair", group.group.name());
         }
     }
 }
 
 /// Waits until the cluster has recovered and all hints are delivered, verifies every acknowledged write on
 /// every replica, and prints the result table. Asserts that no write was lost and no reply was invalid.
-pub(crate) fn conclude(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupLedger>) -> Report {
-    cluster.wait_formed();
+pub(crate) fn verify_and_report(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupLedger>) -> Report {
+    cluster.wait_until_ready();
     eventually_equals("all hints are delivered", &0, || pending_hints(cluster));
     let counters = all_counters(&groups);
     let groups: Vec<_> = groups
@@ -72,7 +72,11 @@ pub(crate) fn conclude(scenario: &str, cluster: &mut Cluster, groups: Vec<GroupL
         assert!(verdict.lost.is_empty(), "{name}: lost {:#?}", verdict.lost);
         assert!(ledger.unexpected.is_empty(), "{name}: {:#?}", ledger.unexpected);
         // Stale reads are allowed at ONE, and with sloppy quorums on both sides of a network partition.
-        assert!(ledger.stale == 0 || group.group.level != Level::Quorum, "{name}: {} stale reads", ledger.stale);
+        assert!(
+            ledger.stale == 0 || group.group.level != Level::Quorum,
+            "{name}: {} stale reads",
+            ledger.stale
+        );
         assert!(ledger.acknowledged > 0, "{name}: no operation was acknowledged");
     }
     Report { groups }
@@ -86,14 +90,14 @@ fn row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
     let cells = [
         scenario.to_string(),
         group.group.level.name().to_string(),
-        format!("{}{side}", group.group.work.name()),
+        format!("{}{side}", group.group.kind.name()),
         ledger.acknowledged.to_string(),
         failures.unavailable.to_string(),
         failures.timeout.to_string(),
         failures.connection.to_string(),
-        ledger.given_up.to_string(),
+        ledger.abandoned.to_string(),
         verdict.keys.to_string(),
-        verdict.behind.to_string(),
+        verdict.diverged.to_string(),
         verdict.lost.len().to_string(),
         periods(&group.unavailable()),
         ledger.slowest.as_millis().to_string(),
@@ -103,12 +107,12 @@ fn row(scenario: &str, group: &GroupLedger, verdict: &Verdict) -> String {
 
 /// Formats periods in milliseconds, in order. Summarizes a long list by its count, maximum and sum.
 fn periods(periods: &[Duration]) -> String {
-    const SHOWN_MAX: usize = 4;
+    const LISTED_MAX: usize = 4;
     let sum: Duration = periods.iter().sum();
     let longest = periods.iter().max().copied().unwrap_or_default();
     match periods.len() {
         0 => "-".into(),
-        1..=SHOWN_MAX => {
+        1..=LISTED_MAX => {
             periods.iter().map(|period| period.as_millis().to_string()).collect::<Vec<_>>().join(", ")
         }
         count => format!("{count} times, longest {}, total {}", longest.as_millis(), sum.as_millis()),
@@ -119,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_periods_are_listed_and_many_summed_up() {
+    fn short_lists_of_periods_are_printed_and_long_ones_summarized() {
         let of = |count: u64| (1..=count).map(|n| Duration::from_millis(n * 100)).collect::<Vec<_>>();
         assert_eq!(periods(&of(0)), "-");
         assert_eq!(periods(&of(3)), "100, 200, 300");

@@ -10,24 +10,24 @@ use crate::processes::FLAGS;
 use crate::support::{Client, Cluster, Node, Reply};
 
 /// The clock skew between nodes: almost the maximum allowed.
-const APART_MS: i64 = 400;
+const SKEW_MS: i64 = 400;
 const CLIENTS: usize = 50;
 /// The TTL of the lock. It outlasts a node freeze, and any DEL that got no reply.
-const LOCKED_MS: u64 = 8_000;
+const LOCK_TTL_MS: u64 = 8_000;
 const FROZEN_FOR: Duration = Duration::from_secs(2);
 /// The total duration of the lock workload.
 const LOAD_FOR: Duration = Duration::from_secs(40);
 
 /// Counts how many of `attempts` SETs failed to replace a value that another node had just acknowledged.
-fn lost(nodes: usize, tries: usize) -> usize {
+fn count_lost_writes(nodes: usize, attempts: usize) -> usize {
     const THREADS: usize = 4;
     let dir = tempfile::tempdir().unwrap();
     let Some(clock) = FakeClock::new(dir.path()) else { return 0 };
-    clock.set_ms(APART_MS);
-    let cluster = Cluster::start_as(nodes, FLAGS, |index, dir, name| {
+    clock.set_ms(SKEW_MS);
+    let cluster = Cluster::start_with_builder(nodes, FLAGS, |index, dir, name| {
         let mut node = Node::new(dir, name);
         if index % 2 == 1 {
-            clock.give_to(&mut node);
+            clock.install_in(&mut node);
         }
         node
     });
@@ -42,7 +42,7 @@ fn lost(nodes: usize, tries: usize) -> usize {
         let threads = [0; THREADS].iter().enumerate().map(|(thread, _)| {
             let mut clients = cluster.clients();
             scope.spawn(move || {
-                (0..tries / THREADS).filter(|&number| is_lost(&mut clients, thread, number)).count()
+                (0..attempts / THREADS).filter(|&number| is_lost(&mut clients, thread, number)).count()
             })
         });
         threads.collect::<Vec<_>>().into_iter().map(|thread| thread.join().unwrap()).sum()
@@ -50,15 +50,15 @@ fn lost(nodes: usize, tries: usize) -> usize {
 }
 
 #[test]
-fn a_later_write_replaces_an_earlier_one_whatever_the_clocks_say() {
-    assert_eq!(lost(5, 12_000), 0);
+fn a_later_write_replaces_an_earlier_one_despite_clock_skew() {
+    assert_eq!(count_lost_writes(5, 12_000), 0);
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn a_later_write_replaces_an_earlier_one_a_hundred_thousand_times() {
     for nodes in [3, 5] {
-        assert_eq!(lost(nodes, 100_000), 0, "{nodes} nodes");
+        assert_eq!(count_lost_writes(nodes, 100_000), 0, "{nodes} nodes");
     }
 }
 
@@ -70,29 +70,29 @@ struct Lock {
     times_taken: AtomicU64,
     /// Commands with an unknown outcome.
     in_doubt: AtomicU64,
-    is_over: AtomicBool,
+    is_done: AtomicBool,
 }
 
 impl Lock {
     /// Repeatedly acquires and releases the lock, moving through the nodes.
-    fn take_turns(&self, addresses: &[std::net::SocketAddr], client: u64) {
+    fn contend(&self, addresses: &[std::net::SocketAddr], client: u64) {
         let mut connection = None;
-        for turn in client as usize.. {
-            if self.is_over.load(Ordering::SeqCst) {
+        for iteration in client as usize.. {
+            if self.is_done.load(Ordering::SeqCst) {
                 return;
             }
-            let address = addresses[turn % addresses.len()];
+            let address = addresses[iteration % addresses.len()];
             let Some(open) = connection.take().or_else(|| connect(address)) else {
                 thread::sleep(Duration::from_millis(20));
                 continue;
             };
-            connection = self.take(open, client);
+            connection = self.acquire_and_release(open, client);
         }
     }
 
     /// Returns `None` if the connection is no longer usable.
-    fn take(&self, mut connection: Client, client: u64) -> Option<Client> {
-        match connection.try_run(&format!("SET lock {client} NX PX {LOCKED_MS}")) {
+    fn acquire_and_release(&self, mut connection: Client, client: u64) -> Option<Client> {
+        match connection.try_run(&format!("SET lock {client} NX PX {LOCK_TTL_MS}")) {
             Ok(Reply::Null) => {
                 thread::sleep(Duration::from_millis(2));
                 return Some(connection);
@@ -112,8 +112,8 @@ impl Lock {
         // Do not retry a DEL with an unknown outcome: another client may hold the lock by then.
         match connection.try_run("DEL lock") {
             Ok(Reply::Integer(1)) => Some(connection),
-            Ok(Reply::Integer(gone)) => {
-                panic!("client {client} released the lock, but {gone} keys were deleted")
+            Ok(Reply::Integer(deleted)) => {
+                panic!("client {client} released the lock, but {deleted} keys were deleted")
             }
             _ => {
                 self.in_doubt.fetch_add(1, Ordering::SeqCst);
@@ -124,7 +124,7 @@ impl Lock {
 }
 
 fn connect(address: std::net::SocketAddr) -> Option<Client> {
-    let mut client = Client::connect_within(address, Duration::from_secs(6)).ok()?;
+    let mut client = Client::connect_with_timeout(address, Duration::from_secs(6)).ok()?;
     (client.try_run("CONSISTENCY QUORUM STRICT").ok()? == Reply::ok()).then_some(client)
 }
 
@@ -137,16 +137,16 @@ fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
         for client in 1..=CLIENTS as u64 {
             let (lock, addresses) = (&lock, &addresses);
             scope.spawn(move || {
-                let is_well = std::panic::AssertUnwindSafe(|| lock.take_turns(addresses, client));
-                if let Err(problem) = std::panic::catch_unwind(is_well) {
-                    lock.is_over.store(true, Ordering::SeqCst);
-                    std::panic::resume_unwind(problem);
+                let run_client = std::panic::AssertUnwindSafe(|| lock.contend(addresses, client));
+                if let Err(payload) = std::panic::catch_unwind(run_client) {
+                    lock.is_done.store(true, Ordering::SeqCst);
+                    std::panic::resume_unwind(payload);
                 }
             });
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         for round in 0.. {
-            if lock.is_over.load(Ordering::SeqCst) || begun.elapsed() > LOAD_FOR {
+            if lock.is_done.load(Ordering::SeqCst) || started.elapsed() > LOAD_FOR {
                 break;
             }
             let node = &mut cluster.nodes[round % 5];
@@ -161,7 +161,7 @@ fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
             }
             thread::sleep(Duration::from_secs(2));
         }
-        lock.is_over.store(true, Ordering::SeqCst);
+        lock.is_done.store(true, Ordering::SeqCst);
     });
     let (taken, in_doubt) = (lock.times_taken.into_inner(), lock.in_doubt.into_inner());
     eprintln!("the lock was acquired {taken} times; {in_doubt} commands failed or got no reply");
@@ -169,7 +169,7 @@ fn a_lock_has_one_holder_while_nodes_are_killed_and_frozen() {
 }
 
 #[test]
-fn another_node_leads_what_a_frozen_one_does_not_answer() {
+fn read_modify_writes_fail_over_from_a_frozen_primary() {
     const KEYS: usize = 60;
     let mut cluster = Cluster::start_with(3, FLAGS);
     cluster.nodes[1].freeze();
@@ -183,7 +183,7 @@ fn another_node_leads_what_a_frozen_one_does_not_answer() {
         assert_eq!(connection.receive().unwrap(), Reply::Integer(4));
     }
     cluster.nodes[1].thaw();
-    cluster.wait_formed();
+    cluster.wait_until_ready();
     let mut client = cluster.nodes[1].client();
     for key in 0..KEYS {
         assert_eq!(client.run(&format!("GET log:{key}")), Reply::bulk("once"), "log:{key}");

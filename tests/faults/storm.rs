@@ -4,41 +4,41 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::dice::Dice;
 use crate::load::{self, Group, Level};
 use crate::network::Network;
 use crate::processes::{FLAGS, addresses};
-use crate::report::conclude;
+use crate::report::verify_and_report;
+use crate::rng::Rng;
 use crate::support::Cluster;
-use crate::wire::Condition;
+use crate::switch::LinkCondition;
 
 const NODES: usize = 5;
 /// How long the faults of one round last, in milliseconds.
-const LASTING_MS: std::ops::Range<u64> = 200..3_000;
+const FAULT_DURATION_MS: std::ops::Range<u64> = 200..3_000;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
     Kill,
     Freeze,
-    CutOff,
-    Deaf,
-    Mute,
+    Isolate,
+    DropInbound,
+    DropOutbound,
     Lossy,
 }
 
 const FAULTS: [Fault; 6] =
-    [Fault::Kill, Fault::Freeze, Fault::CutOff, Fault::Deaf, Fault::Mute, Fault::Lossy];
+    [Fault::Kill, Fault::Freeze, Fault::Isolate, Fault::DropInbound, Fault::DropOutbound, Fault::Lossy];
 
-fn begin(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
+fn inject(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
     let others: Vec<usize> = (0..NODES).filter(|other| *other != node).collect();
     match fault {
         Fault::Kill => cluster.nodes[node].kill(),
         Fault::Freeze => cluster.nodes[node].freeze(),
-        Fault::CutOff => network.cut(&[node], &others),
-        Fault::Deaf => network.cut_one_way(&others, &[node]),
-        Fault::Mute => network.cut_one_way(&[node], &others),
+        Fault::Isolate => network.cut(&[node], &others),
+        Fault::DropInbound => network.cut_one_way(&others, &[node]),
+        Fault::DropOutbound => network.cut_one_way(&[node], &others),
         Fault::Lossy => {
-            let lossy = Condition { loss_per_mille: 200, ..Condition::default() };
+            let lossy = LinkCondition { loss_per_mille: 200, ..LinkCondition::default() };
             network.set(&[node], &others, lossy);
             network.set(&others, &[node], lossy);
         }
@@ -46,54 +46,55 @@ fn begin(fault: Fault, node: usize, cluster: &mut Cluster, network: &Network) {
 }
 
 /// Reverts a process fault. Network faults are healed all at once.
-fn end(fault: Fault, node: usize, cluster: &mut Cluster) {
+fn revert(fault: Fault, node: usize, cluster: &mut Cluster) {
     match fault {
         Fault::Kill => cluster.nodes[node].restart(),
         Fault::Freeze => cluster.nodes[node].thaw(),
-        Fault::CutOff | Fault::Deaf | Fault::Mute | Fault::Lossy => {}
+        Fault::Isolate | Fault::DropInbound | Fault::DropOutbound | Fault::Lossy => {}
     }
 }
 
 fn storm(seed: u64, rounds: usize) {
     let Some(network) = Network::start(NODES) else { return };
     let mut cluster = network.cluster(FLAGS);
-    let groups = Group::of_each(&[Level::One, Level::Quorum, Level::SloppyQuorum], &addresses(&cluster));
-    let mut dice = Dice::new(seed);
+    let groups = Group::for_levels(&[Level::One, Level::Quorum, Level::SloppyQuorum], &addresses(&cluster));
+    let mut rng = Rng::new(seed);
     let groups = load::run(&groups, |progress| {
         for round in 0..rounds {
-            let first = dice.below(NODES as u64) as usize;
-            let second = (first + 1 + dice.below(NODES as u64 - 1) as usize) % NODES;
-            let faults = [first, second].map(|node| (dice.pick(&FAULTS), node));
+            let first = rng.below(NODES as u64) as usize;
+            let second = (first + 1 + rng.below(NODES as u64 - 1) as usize) % NODES;
+            let faults = [first, second].map(|node| (rng.pick(&FAULTS), node));
             // Print the schedule, so that it appears in the output of a failed test.
             println!("seed {seed}, round {round}: {faults:?}");
             for (fault, node) in faults {
-                begin(fault, node, &mut cluster, &network);
+                inject(fault, node, &mut cluster, &network);
             }
-            let lasting = LASTING_MS.start + dice.below(LASTING_MS.end - LASTING_MS.start);
-            thread::sleep(Duration::from_millis(lasting));
+            let duration_ms =
+                FAULT_DURATION_MS.start + rng.below(FAULT_DURATION_MS.end - FAULT_DURATION_MS.start);
+            thread::sleep(Duration::from_millis(duration_ms));
             network.heal();
             for (fault, node) in faults {
-                end(fault, node, &mut cluster);
+                revert(fault, node, &mut cluster);
             }
             // In most rounds, the next faults hit a cluster that is still recovering from the previous ones.
-            if dice.below(3) == 0 {
-                cluster.wait_formed();
+            if rng.below(3) == 0 {
+                cluster.wait_until_ready();
             }
         }
-        cluster.wait_formed();
+        cluster.wait_until_ready();
         progress.wait_for(60);
     });
-    conclude(&format!("storm of {rounds} rounds, seed {seed}"), &mut cluster, groups);
+    verify_and_report(&format!("storm of {rounds} rounds, seed {seed}"), &mut cluster, groups);
 }
 
 #[test]
-fn a_storm_of_faults_costs_no_acknowledged_write() {
+fn combined_faults_lose_no_acknowledged_write() {
     storm(1, 8);
 }
 
 #[test]
 #[ignore = "long: make nightly"]
-fn long_storms_of_faults_cost_no_acknowledged_write() {
+fn long_runs_of_combined_faults_lose_no_acknowledged_write() {
     for seed in 2..6 {
         storm(seed, 25);
     }

@@ -14,7 +14,7 @@ fn invalidation(names: Reply) -> Reply {
 }
 
 #[test]
-fn a_node_that_is_cut_off_has_its_clients_forget_their_copies() {
+fn an_isolated_node_invalidates_the_caches_of_its_clients() {
     let Some(network) = Network::start(3) else { return };
     let cluster = network.cluster(FLAGS);
     let (mut reader, mut writer) = (cluster.client(0), cluster.client(1));

@@ -15,7 +15,7 @@ pub(crate) struct Verdict {
     pub(crate) keys: usize,
     /// The number of keys whose replicas still diverged after the cluster had recovered, before any read
     /// repair.
-    pub(crate) behind: usize,
+    pub(crate) diverged: usize,
     /// Descriptions of the writes that were missing from a replica or a read.
     pub(crate) lost: Vec<String>,
 }
@@ -41,12 +41,12 @@ pub(crate) fn verify(
     let keys: Vec<String> = expected.0.keys().cloned().collect();
     let mut clients = cluster.clients();
     let mut verdict = Verdict { keys: keys.len(), ..Verdict::default() };
-    verdict.behind = disagreeing(&mut clients[0], &keys).len();
+    verdict.diverged = diverged_keys(&mut clients[0], &keys).len();
     if group.group.level != Level::One {
         read_all(&mut clients[0], "QUORUM", &expected, &mut verdict);
     }
     read_all(&mut clients[0], "ALL", &expected, &mut verdict);
-    eventually("all replicas agree", || match disagreeing(&mut clients[0], &keys) {
+    eventually("all replicas agree", || match diverged_keys(&mut clients[0], &keys) {
         keys if keys.is_empty() => Ok(()),
         keys => Err(keys),
     });
@@ -89,8 +89,8 @@ impl Expected {
 }
 
 /// The keys for which some replica differs from the others or does not reply.
-pub(crate) fn disagreeing(client: &mut Client, keys: &[String]) -> Vec<String> {
-    let replies = ask(client, keys.iter().map(|key| format!("GYRE REPLICAS {key}")));
+pub(crate) fn diverged_keys(client: &mut Client, keys: &[String]) -> Vec<String> {
+    let replies = pipeline_with_retries(client, keys.iter().map(|key| format!("GYRE REPLICAS {key}")));
     let disagree = |reply: &Reply| reply.field("agree") != Some(&Reply::Integer(1));
     keys.iter().zip(replies).filter(|(_, reply)| disagree(reply)).map(|(key, _)| key.clone()).collect()
 }
@@ -98,16 +98,16 @@ pub(crate) fn disagreeing(client: &mut Client, keys: &[String]) -> Vec<String> {
 /// Reads every key at `level` and records unexpected values in `verdict`.
 fn read_all(client: &mut Client, level: &str, expected: &Expected, verdict: &mut Verdict) {
     assert_eq!(client.run(&format!("CONSISTENCY READ {level} STRICT")), Reply::ok());
-    let replies = ask(client, expected.0.keys().map(|key| format!("GET {key}")));
-    for ((key, (least, greatest)), reply) in expected.0.iter().zip(replies) {
-        if number(&reply).is_none_or(|value| !(least..=greatest).contains(&&value)) {
-            verdict.lost.push(format!("{key} read at {level} is {reply:?}, not {least} to {greatest}"));
+    let replies = pipeline_with_retries(client, expected.0.keys().map(|key| format!("GET {key}")));
+    for ((key, (min, max)), reply) in expected.0.iter().zip(replies) {
+        if number(&reply).is_none_or(|value| !(min..=max).contains(&&value)) {
+            verdict.lost.push(format!("{key} read at {level} is {reply:?}, not {min} to {max}"));
         }
     }
 }
 
 /// Sends `lines` and returns their replies. Retries on errors, up to a timeout.
-fn ask(client: &mut Client, lines: impl Iterator<Item = String>) -> Vec<Reply> {
+fn pipeline_with_retries(client: &mut Client, lines: impl Iterator<Item = String>) -> Vec<Reply> {
     let lines: Vec<String> = lines.collect();
     let mut replies: Vec<Reply> = Vec::new();
     for lines in lines.chunks(PIPELINE) {
@@ -127,9 +127,9 @@ mod tests {
     use crate::processes::{FLAGS, addresses};
 
     #[test]
-    fn a_write_that_is_gone_and_an_increment_too_many_are_found() {
+    fn a_lost_write_and_an_extra_increment_are_detected() {
         let cluster = Cluster::start_with(3, FLAGS);
-        let groups = Group::of_each(&[Level::Quorum], &addresses(&cluster));
+        let groups = Group::for_levels(&[Level::Quorum], &addresses(&cluster));
         let groups = load::run(&groups, |progress| progress.wait_for(20));
         let mut client = cluster.client(1);
         let written = groups[0].ledger.registers.iter().find(|register| register.acknowledged > 0).unwrap();

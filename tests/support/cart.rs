@@ -9,7 +9,7 @@ use super::{Client, Reply};
 const PAGE: &str = include_str!("../../docs/siblings.md");
 /// The wall clock time between commands. Writes on two sides within the same millisecond have no time order,
 /// and the example states which write is newer.
-const APART: Duration = Duration::from_millis(5);
+const COMMAND_GAP: Duration = Duration::from_millis(5);
 
 /// The node to which a command of the example is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,37 +24,37 @@ pub(crate) enum Side {
 
 /// A network event between two commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Happening {
-    Breaks,
-    Heals,
+pub(crate) enum NetworkEvent {
+    Partition,
+    Heal,
 }
 
 /// The cluster on which the example runs.
-pub(crate) trait Stage {
+pub(crate) trait CartCluster {
     /// A connection to a node of `side`.
     fn client(&mut self, side: Side) -> Client;
     /// Partitions or heals the network. Returns once the nodes have detected the change.
-    fn happens(&mut self, happening: Happening);
+    fn apply_event(&mut self, event: NetworkEvent);
 }
 
 /// Runs the example and checks every reply. Siblings may be returned in any order, because their order
 /// depends on clocks.
-pub(crate) fn play(stage: &mut impl Stage) {
+pub(crate) fn run_cart_example(cluster: &mut impl CartCluster) {
     let mut contexts: HashMap<String, String> = HashMap::new();
     let mut commands = 0;
     for step in steps() {
         let (side, command) = match step.line {
-            Line::Happening(happening) => {
-                stage.happens(happening);
+            Line::NetworkEvent(event) => {
+                cluster.apply_event(event);
                 continue;
             }
             Line::Command(side, command) => (side, command),
         };
-        let words: Vec<String> =
-            command.iter().map(|word| contexts.get(word).cloned().unwrap_or_else(|| word.clone())).collect();
-        let arguments: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
+        let args: Vec<String> =
+            command.iter().map(|arg| contexts.get(arg).cloned().unwrap_or_else(|| arg.clone())).collect();
+        let arguments: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
         wait_for_clock();
-        let reply = stage.client(side).call(&arguments);
+        let reply = cluster.client(side).call(&arguments);
         check(&command.join(" "), reply, &step.reply, &mut contexts);
         commands += 1;
     }
@@ -63,14 +63,14 @@ pub(crate) fn play(stage: &mut impl Stage) {
 
 /// Waits until the wall clock, which all local nodes share, has advanced.
 fn wait_for_clock() {
-    let begun = SystemTime::now();
-    while begun.elapsed().is_ok_and(|passed| passed < APART) {
+    let started = SystemTime::now();
+    while started.elapsed().is_ok_and(|elapsed| elapsed < COMMAND_GAP) {
         thread::sleep(Duration::from_millis(1));
     }
 }
 
 enum Line {
-    Happening(Happening),
+    NetworkEvent(NetworkEvent),
     Command(Side, Vec<String>),
 }
 
@@ -80,17 +80,21 @@ struct Step {
 }
 
 fn steps() -> Vec<Step> {
-    let block = PAGE.split("```text\n").nth(1).and_then(|rest| rest.split("```").next()).expect("the page has a text block");
+    let block = PAGE
+        .split("```text\n")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next())
+        .expect("the page has a text block");
     let mut steps: Vec<Step> = Vec::new();
     for line in block.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let words = |text: &str| text.split_whitespace().map(|word| word.replace("\"\"", "")).collect();
-        let command = |side, text: &str| Line::Command(side, words(text));
+        let args = |text: &str| text.split_whitespace().map(|arg| arg.replace("\"\"", "")).collect();
+        let command = |side, text: &str| Line::Command(side, args(text));
         let parsed = match line.split_once('>') {
             Some(("client", text)) => command(Side::Client, text),
             Some(("left", text)) => command(Side::Left, text),
             Some(("right", text)) => command(Side::Right, text),
-            _ if line == "(the network breaks)" => Line::Happening(Happening::Breaks),
-            _ if line == "(the network heals)" => Line::Happening(Happening::Heals),
+            _ if line == "(the network breaks)" => Line::NetworkEvent(NetworkEvent::Partition),
+            _ if line == "(the network heals)" => Line::NetworkEvent(NetworkEvent::Heal),
             _ => {
                 steps.last_mut().expect("a reply follows a command").reply.push(line.to_string());
                 continue;
@@ -110,7 +114,8 @@ fn check(command: &str, reply: Reply, expected: &[String], contexts: &mut HashMa
         assert_eq!([text].as_slice(), expected, "{command}");
         return;
     };
-    let [context, values] = <[Reply; 2]>::try_from(reply.array()).expect("the reply has a context and values");
+    let [context, values] =
+        <[Reply; 2]>::try_from(reply.array()).expect("the reply has a context and values");
     let values: Vec<String> = values.array().into_iter().map(Reply::text).collect();
     let as_set = |values: &[String]| values.iter().cloned().collect::<BTreeSet<String>>();
     assert_eq!(as_set(&values), as_set(&expected[1..]), "{command}");

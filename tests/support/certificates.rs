@@ -14,31 +14,31 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 /// The reply timeout.
-const REPLY_TIME_MAX: Duration = Duration::from_secs(40);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A CA and the directory of its files.
-pub(crate) struct Authority {
+pub(crate) struct CertificateAuthority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: PathBuf,
 }
 
 /// A certificate and its key.
 #[derive(Clone)]
-pub(crate) struct Pair {
+pub(crate) struct CertificateFiles {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates a CA, and the directory `dir` for its files.
-    pub(crate) fn new(dir: PathBuf) -> Authority {
+    pub(crate) fn new(dir: PathBuf) -> CertificateAuthority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "test CA");
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("ca.crt"), issuer.pem()).unwrap();
-        Authority { issuer, dir }
+        CertificateAuthority { issuer, dir }
     }
 
     pub(crate) fn file(&self) -> PathBuf {
@@ -46,33 +46,35 @@ impl Authority {
     }
 
     /// Issues a certificate into the files `name.crt` and `name.key`, replacing existing ones.
-    pub(crate) fn issue(&self, name: &str) -> Pair {
+    pub(crate) fn issue(&self, name: &str) -> CertificateFiles {
         self.issue_until(name, 2096)
     }
 
     /// Issues a certificate that expires at the start of `year`.
-    pub(crate) fn issue_until(&self, name: &str, year: i32) -> Pair {
+    pub(crate) fn issue_until(&self, name: &str, year: i32) -> CertificateFiles {
         let mut params = CertificateParams::new(vec!["localhost".into(), "127.0.0.1".into()]).unwrap();
         params.not_after = date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let pair =
-            Pair { cert: self.dir.join(format!("{name}.crt")), key: self.dir.join(format!("{name}.key")) };
-        fs::write(&pair.cert, certificate.pem()).unwrap();
-        fs::write(&pair.key, key.serialize_pem()).unwrap();
-        pair
+        let identity = CertificateFiles {
+            cert: self.dir.join(format!("{name}.crt")),
+            key: self.dir.join(format!("{name}.key")),
+        };
+        fs::write(&identity.cert, certificate.pem()).unwrap();
+        fs::write(&identity.key, key.serialize_pem()).unwrap();
+        identity
     }
 
     /// The flags of a node that presents the given certificate and trusts this CA.
-    pub(crate) fn flags(&self, pair: &Pair) -> Vec<String> {
-        let files = [("cert", &pair.cert), ("key", &pair.key), ("ca-cert", &self.file())];
-        let flag = |(name, file): (&str, &PathBuf)| [format!("--tls-{name}-file"), text(file)];
+    pub(crate) fn flags(&self, identity: &CertificateFiles) -> Vec<String> {
+        let files = [("cert", &identity.cert), ("key", &identity.key), ("ca-cert", &self.file())];
+        let flag = |(name, file): (&str, &PathBuf)| [format!("--tls-{name}-file"), path_text(file)];
         files.into_iter().flat_map(flag).collect()
     }
 }
 
 /// A path as text.
-pub(crate) fn text(path: &Path) -> String {
+pub(crate) fn path_text(path: &Path) -> String {
     path.to_str().unwrap().to_string()
 }
 
@@ -88,23 +90,27 @@ pub(crate) struct TlsClient {
 
 impl TlsClient {
     /// Connects to the local `port` as a client that trusts `authority` and presents the given certificate, if any.
-    pub(crate) fn connect(port: u16, authority: &Authority, pair: Option<&Pair>) -> io::Result<TlsClient> {
+    pub(crate) fn connect(
+        port: u16,
+        authority: &CertificateAuthority,
+        identity: Option<&CertificateFiles>,
+    ) -> io::Result<TlsClient> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates(&authority.file()));
         #[expect(deprecated, reason = "the server uses the same provider")]
         let provider = ring::default_provider();
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-        let config = match pair {
+        let config = match identity {
             None => builder.with_no_client_auth(),
-            Some(Pair { cert, key }) => builder
+            Some(CertificateFiles { cert, key }) => builder
                 .with_client_auth_cert(certificates(cert), PrivateKeyDer::from_pem_file(key).unwrap())
                 .unwrap(),
         };
         let name = ServerName::try_from("localhost").unwrap();
         let connection = ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)?;
         let socket = TcpStream::connect(("127.0.0.1", port))?;
-        socket.set_read_timeout(Some(REPLY_TIME_MAX))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         let mut client = TlsClient { stream: BufReader::new(StreamOwned::new(connection, socket)) };
         // A server reports a rejected client certificate only after the client's part of the handshake.
         client.stream.get_mut().flush()?;
@@ -112,28 +118,28 @@ impl TlsClient {
     }
 
     /// Sends a line and returns the first line of the reply.
-    pub(crate) fn ask(&mut self, line: &str) -> io::Result<String> {
+    pub(crate) fn request(&mut self, line: &str) -> io::Result<String> {
         self.stream.get_mut().write_all(format!("{line}\r\n").as_bytes())?;
-        let mut answer = String::new();
-        match self.stream.read_line(&mut answer)? {
+        let mut reply = String::new();
+        match self.stream.read_line(&mut reply)? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(answer.trim_end().to_string()),
+            _ => Ok(reply.trim_end().to_string()),
         }
     }
 
     /// Sends `request` and returns everything received until the server closes the connection.
-    pub(crate) fn rest_after(mut self, request: &str) -> io::Result<String> {
+    pub(crate) fn request_until_close(mut self, request: &str) -> io::Result<String> {
         self.stream.get_mut().write_all(request.as_bytes())?;
-        let mut answer = Vec::new();
-        match self.stream.read_to_end(&mut answer) {
+        let mut reply = Vec::new();
+        match self.stream.read_to_end(&mut reply) {
             // The server's `close_notify` is lost if its socket buffer is full at that moment.
             Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-            _ => String::from_utf8(answer).map_err(io::Error::other),
+            _ => String::from_utf8(reply).map_err(io::Error::other),
         }
     }
 
     /// The certificate that the server presented.
-    pub(crate) fn shown(&self) -> CertificateDer<'static> {
+    pub(crate) fn server_certificate(&self) -> CertificateDer<'static> {
         self.stream.get_ref().conn.peer_certificates().unwrap()[0].clone().into_owned()
     }
 }

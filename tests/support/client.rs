@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 /// The reply timeout.
-const REPLY_TIME_MAX: Duration = Duration::from_secs(40);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,18 +80,18 @@ impl Client {
     }
 
     pub(crate) fn try_connect(address: impl ToSocketAddrs) -> io::Result<Client> {
-        Client::over(TcpStream::connect(address)?, REPLY_TIME_MAX)
+        Client::from_stream(TcpStream::connect(address)?, REPLY_TIMEOUT)
     }
 
     /// Connects with a custom timeout for the connection and for each reply.
-    pub(crate) fn connect_within(address: SocketAddr, time_max: Duration) -> io::Result<Client> {
-        Client::over(TcpStream::connect_timeout(&address, time_max)?, time_max)
+    pub(crate) fn connect_with_timeout(address: SocketAddr, timeout: Duration) -> io::Result<Client> {
+        Client::from_stream(TcpStream::connect_timeout(&address, timeout)?, timeout)
     }
 
-    fn over(stream: TcpStream, reply_time_max: Duration) -> io::Result<Client> {
+    fn from_stream(stream: TcpStream, reply_timeout: Duration) -> io::Result<Client> {
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(reply_time_max))?;
-        stream.set_write_timeout(Some(reply_time_max))?;
+        stream.set_read_timeout(Some(reply_timeout))?;
+        stream.set_write_timeout(Some(reply_timeout))?;
         Ok(Client { stream: BufReader::new(stream) })
     }
 
@@ -134,8 +134,9 @@ impl Client {
 
     /// Sends every line at once, then reads all replies.
     pub(crate) fn pipeline(&mut self, lines: &[String]) -> Vec<Reply> {
-        let words = |line: &String| encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
-        self.send_raw(&lines.iter().flat_map(words).collect::<Vec<u8>>()).unwrap();
+        let encode_line =
+            |line: &String| encode(&line.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
+        self.send_raw(&lines.iter().flat_map(encode_line).collect::<Vec<u8>>()).unwrap();
         lines.iter().map(|_| self.receive().unwrap()).collect()
     }
 
@@ -199,7 +200,11 @@ impl Client {
         let mut bytes = vec![0; length + 2];
         self.stream.read_exact(&mut bytes)?;
         let end = bytes.split_off(length);
-        if end == b"\r\n" { Ok(bytes) } else { Err(io::Error::other("a bulk string lacks its CRLF terminator")) }
+        if end == b"\r\n" {
+            Ok(bytes)
+        } else {
+            Err(io::Error::other("a bulk string lacks its CRLF terminator"))
+        }
     }
 }
 

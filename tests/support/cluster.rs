@@ -23,12 +23,12 @@ impl Cluster {
 
     /// Starts a cluster whose nodes all have `flags`.
     pub(crate) fn start_with(count: usize, flags: &[&str]) -> Cluster {
-        Cluster::start_as(count, flags, |_, dir, name| Node::new(dir, name))
+        Cluster::start_with_builder(count, flags, |_, dir, name| Node::new(dir, name))
     }
 
     /// Starts a cluster whose nodes all have `flags`. `node` builds each node from its index, directory and
     /// name.
-    pub(crate) fn start_as(
+    pub(crate) fn start_with_builder(
         count: usize,
         flags: &[&str],
         node: impl Fn(usize, &Path, &str) -> Node,
@@ -41,7 +41,7 @@ impl Cluster {
             node.start(&[&["--seeds", &seeds], flags].concat());
         }
         let mut cluster = Cluster { nodes, added: 0, dir };
-        cluster.wait_formed();
+        cluster.wait_until_ready();
         cluster
     }
 
@@ -54,10 +54,10 @@ impl Cluster {
     }
 
     /// Waits until every node is running, knows all other nodes, and reports them as up.
-    pub(crate) fn wait_formed(&mut self) {
+    pub(crate) fn wait_until_ready(&mut self) {
         let count = self.nodes.len();
         for node in &mut self.nodes {
-            node.client_soon();
+            node.client_when_ready();
             let formed = ("ok".to_string(), count);
             eventually(&format!("the node at {} belongs to a cluster of {count}", node.address()), || {
                 match node.cluster_info() {
@@ -65,7 +65,7 @@ impl Cluster {
                     other => Err(other),
                 }
             });
-            eventually_equals("all nodes are up", &0, || node.sees_down());
+            eventually_equals("all nodes are up", &0, || node.down_count());
         }
     }
 
@@ -80,10 +80,10 @@ impl Cluster {
     }
 
     /// Waits until every node outside `down` reports `down.len()` nodes as down.
-    pub(crate) fn wait_noticed(&self, down: &[usize]) {
+    pub(crate) fn wait_until_marked_down(&self, down: &[usize]) {
         for (index, node) in self.nodes.iter().enumerate() {
             if !down.contains(&index) {
-                eventually_equals("the nodes are marked down", &down.len(), || node.sees_down());
+                eventually_equals("the nodes are marked down", &down.len(), || node.down_count());
             }
         }
     }

@@ -18,35 +18,41 @@ pub(crate) use cluster::Cluster;
 pub(crate) use node::Node;
 
 /// The timeout for a polled condition, sufficient for a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls a closure until it returns `Ok`, and returns that value. After [`PATIENCE`], panics with the
+/// Polls a closure until it returns `Ok`, and returns that value. After [`POLL_TIMEOUT`], panics with the
 /// description of the condition and the last error.
-pub(crate) fn eventually<T, E: Debug>(what: &str, look: impl FnMut() -> Result<T, E>) -> T {
-    eventually_within(PATIENCE, what, look)
+pub(crate) fn eventually<T, E: Debug>(condition: &str, poll: impl FnMut() -> Result<T, E>) -> T {
+    eventually_within(POLL_TIMEOUT, condition, poll)
 }
 
 /// Like [`eventually`], with a custom timeout.
 pub(crate) fn eventually_within<T, E: Debug>(
-    patience: Duration,
-    what: &str,
-    mut look: impl FnMut() -> Result<T, E>,
+    timeout: Duration,
+    condition: &str,
+    mut poll: impl FnMut() -> Result<T, E>,
 ) -> T {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
-        match look() {
+        match poll() {
             Ok(value) => return value,
-            Err(reason) if Instant::now() > deadline => panic!("timed out waiting until {what}: {reason:?}"),
-            Err(_) => thread::sleep(LOOK_EVERY),
+            Err(reason) if Instant::now() > deadline => {
+                panic!("timed out waiting until {condition}: {reason:?}")
+            }
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
 /// Polls a closure until it returns `expected`.
-pub(crate) fn eventually_equals<T: Debug + PartialEq>(what: &str, expected: &T, mut look: impl FnMut() -> T) {
-    eventually(what, || {
-        let seen = look();
-        if seen == *expected { Ok(()) } else { Err(seen) }
+pub(crate) fn eventually_equals<T: Debug + PartialEq>(
+    condition: &str,
+    expected: &T,
+    mut poll: impl FnMut() -> T,
+) {
+    eventually(condition, || {
+        let actual = poll();
+        if actual == *expected { Ok(()) } else { Err(actual) }
     });
 }

@@ -24,7 +24,7 @@ pub(crate) struct Node {
     /// Additional environment variables.
     environment: Vec<(String, String)>,
     /// The soft and hard limits on open files, or `None` to inherit them.
-    files: Option<(u32, u32)>,
+    open_files_limits: Option<(u32, u32)>,
     child: Option<Child>,
 }
 
@@ -37,7 +37,7 @@ impl Node {
 
     /// Creates a stopped node in the network namespace `namespace`, with the address `host` and the default
     /// ports.
-    pub(crate) fn inside(namespace: &str, host: IpAddr, dir: &Path, name: &str) -> Node {
+    pub(crate) fn in_namespace(namespace: &str, host: IpAddr, dir: &Path, name: &str) -> Node {
         Node::at(SocketAddr::new(host, 6379), 16379, Some(namespace.to_string()), dir.join(name))
     }
 
@@ -51,7 +51,7 @@ impl Node {
             home,
             flags: Vec::new(),
             environment: Vec::new(),
-            files: None,
+            open_files_limits: None,
             child: None,
         }
     }
@@ -67,7 +67,7 @@ impl Node {
         command.args(["--port", &self.port.to_string(), "--peer-port", &self.peer_port.to_string()]);
         // Two dozen servers share the machine, so use few threads, little memory and long timeouts.
         let host = self.host.to_string();
-        let usual = [
+        let defaults = [
             ("--workers", "2"),
             ("--memory", "256mb"),
             ("--bind", &host),
@@ -76,7 +76,7 @@ impl Node {
             // The default HTTP port may have been allocated to another test.
             ("--http-port", "0"),
         ];
-        for (name, value) in usual {
+        for (name, value) in defaults {
             if !flags.contains(&name) {
                 command.args([name, value]);
             }
@@ -99,7 +99,7 @@ impl Node {
 
     /// Sets the soft and hard limits on open files for all later starts.
     pub(crate) fn limit_files(&mut self, soft: u32, hard: u32) {
-        self.files = Some((soft, hard));
+        self.open_files_limits = Some((soft, hard));
     }
 
     /// Crashes the process with SIGKILL.
@@ -137,7 +137,7 @@ impl Node {
     }
 
     /// Assigns new ports for the next start.
-    pub(crate) fn move_away(&mut self) {
+    pub(crate) fn reassign_ports(&mut self) {
         assert!(self.child.is_none(), "the node must be stopped");
         (self.port, self.peer_port) = (ports::free(), ports::free());
     }
@@ -150,7 +150,7 @@ impl Node {
     /// Sends SIGTERM and waits for the process to exit.
     pub(crate) fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait_end()
+        self.wait_for_exit()
     }
 
     /// Freezes the process with SIGSTOP. Its connections stay open but get no replies.
@@ -186,7 +186,7 @@ impl Node {
     }
 
     /// Waits for the process to exit.
-    pub(crate) fn wait_end(&mut self) -> ExitStatus {
+    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
         let child = self.child.as_mut().expect("the node is running");
         let status = eventually("the process exits", || child.try_wait().unwrap().ok_or("still running"));
         self.child = None;
@@ -202,17 +202,17 @@ impl Node {
     }
 
     /// The number of voluntary context switches of the thread `name` so far.
-    pub(crate) fn sleeps_of(&self, name: &str) -> u64 {
+    pub(crate) fn context_switches(&self, name: &str) -> u64 {
         let id = self.child.as_ref().expect("the node is running").id();
         let threads = fs::read_dir(format!("/proc/{id}/task")).unwrap();
-        let of_thread = |thread: fs::DirEntry| {
+        let switches_of_thread = |thread: fs::DirEntry| {
             let status = fs::read_to_string(thread.path().join("status")).ok()?;
             let field = |name: &str| {
                 Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().to_string())
             };
             (field("Name:")? == name).then(|| field("voluntary_ctxt_switches:")?.parse::<u64>().ok())?
         };
-        threads.filter_map(|thread| of_thread(thread.unwrap())).next().expect("the thread exists")
+        threads.filter_map(|thread| switches_of_thread(thread.unwrap())).next().expect("the thread exists")
     }
 
     /// Whether the process is running.
@@ -230,7 +230,7 @@ impl Node {
     }
 
     /// Waits until the node has loaded the ACL and serves clients, and returns a connection.
-    pub(crate) fn client_soon(&mut self) -> Client {
+    pub(crate) fn client_when_ready(&mut self) -> Client {
         let mut client = self.client_before_ready();
         eventually("the node serves clients", || match client.run("PING") {
             Reply::Error(error) if error.starts_with("UNAVAILABLE") => Err(error),
@@ -251,21 +251,21 @@ impl Node {
     }
 
     /// Runs a `gyre` subcommand against the node.
-    pub(crate) fn operate(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn run_cli(&self, arguments: &[&str]) -> Output {
         gyre().args(arguments).args(["--port", &self.port.to_string()]).output().unwrap()
     }
 
     /// Runs a subcommand, which must succeed, and returns its JSON output.
-    pub(crate) fn operate_json(&self, arguments: &[&str]) -> Value {
-        let output = self.operate(&[arguments, &["--json"]].concat());
+    pub(crate) fn run_cli_json(&self, arguments: &[&str]) -> Value {
+        let output = self.run_cli(&[arguments, &["--json"]].concat());
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
     /// The cluster state and the number of known nodes, from `CLUSTER INFO`.
     pub(crate) fn cluster_info(&self) -> Result<(String, usize), String> {
-        let ask = || Client::try_connect(self.address())?.try_run("CLUSTER INFO");
-        let text = match ask().map_err(|error| error.to_string())? {
+        let query = || Client::try_connect(self.address())?.try_run("CLUSTER INFO");
+        let text = match query().map_err(|error| error.to_string())? {
             Reply::Error(error) => return Err(error),
             reply => reply.text(),
         };
@@ -278,7 +278,7 @@ impl Node {
     }
 
     /// The number of members that `CLUSTER NODES` reports as down.
-    pub(crate) fn sees_down(&self) -> usize {
+    pub(crate) fn down_count(&self) -> usize {
         let nodes = self.client().run("CLUSTER NODES").text();
         nodes.lines().filter(|line| line.contains("fail")).count()
     }
@@ -288,10 +288,10 @@ impl Node {
     }
 
     /// Waits until the log contains the given text.
-    pub(crate) fn wait_for_log(&self, words: &str) {
-        eventually(&format!("the log contains {words:?}"), || {
+    pub(crate) fn wait_for_log(&self, fragment: &str) {
+        eventually(&format!("the log contains {fragment:?}"), || {
             let log = self.log();
-            if log.contains(words) { Ok(()) } else { Err(log) }
+            if log.contains(fragment) { Ok(()) } else { Err(log) }
         });
     }
 
@@ -299,14 +299,14 @@ impl Node {
     /// is the server's.
     fn program(&self) -> Command {
         let program = gyre();
-        let mut starter: Vec<String> = Vec::new();
+        let mut wrapper: Vec<String> = Vec::new();
         if let Some(namespace) = &self.namespace {
-            starter.extend(["ip", "netns", "exec", namespace].map(String::from));
+            wrapper.extend(["ip", "netns", "exec", namespace].map(String::from));
         }
-        if let Some((soft, hard)) = self.files {
-            starter.extend(["prlimit".into(), format!("--nofile={soft}:{hard}")]);
+        if let Some((soft, hard)) = self.open_files_limits {
+            wrapper.extend(["prlimit".into(), format!("--nofile={soft}:{hard}")]);
         }
-        let Some((first, rest)) = starter.split_first() else { return program };
+        let Some((first, rest)) = wrapper.split_first() else { return program };
         let mut command = Command::new(first);
         command.args(rest).arg(program.get_program());
         for (name, _) in program.get_envs() {

@@ -22,7 +22,7 @@ pub(crate) fn free() -> u16 {
 }
 
 /// The first of `count` consecutive free ports whose peer ports (10000 higher) are also free.
-pub(crate) fn free_row(count: u16) -> u16 {
+pub(crate) fn free_range(count: u16) -> u16 {
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..COUNT {
         let first = free();

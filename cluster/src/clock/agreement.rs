@@ -33,14 +33,14 @@
 //! it.
 //!
 //! **Startup.** A node has no cluster time, and must not issue timestamps, until it has the votes of a
-//! majority ([`VOTES_MAX`] always suffice) or [`SETTLE_MS_MAX`] has elapsed.
+//! majority ([`VOTES_MAX`] always suffice) or [`STARTUP_WAIT_MS_MAX`] has elapsed.
 //!
 //! Peers vote with their wall clocks, not their cluster times. Otherwise nodes that follow each other could
 //! drift away together.
 //!
 //! If a majority's wall clocks were wrong, all nodes have issued timestamps from the wrong time. When those
 //! clocks are set back, most members' hybrid logical clocks (HLCs) remain ahead of the cluster time.
-//! [`Judgement::majority`] reports the HLC that a majority has reached, so that nodes do not reject each
+//! [`ClockVerdict::majority_hlc`] reports the HLC that a majority has reached, so that nodes do not reject each
 //! other's messages for drift.
 
 use std::collections::BTreeMap;
@@ -55,15 +55,15 @@ use crate::time::MonoMicros;
 /// Interval between clock votes, in milliseconds.
 pub const ROUND_MS: u64 = 1_000;
 /// Interval between clock votes until the node has a cluster time, in milliseconds.
-pub const SETTLING_ROUND_MS: u64 = 100;
+pub const STARTUP_ROUND_MS: u64 = 100;
 /// How long a starting node waits for a majority before it uses the votes it has, in milliseconds.
-pub const SETTLE_MS_MAX: u64 = 3_000;
+pub const STARTUP_WAIT_MS_MAX: u64 = 3_000;
 /// Number of votes, including the node's own, that counts as a majority in a large cluster.
 pub const VOTES_MAX: usize = 9;
 /// Number of peers probed per round, least recently probed first.
-pub const ASKED_MAX: usize = 4;
+pub const PROBES_MAX: usize = 4;
 /// Number of peers probed per round until the node has a cluster time.
-pub const ASKED_SETTLING_MAX: usize = 16;
+pub const STARTUP_PROBES_MAX: usize = 16;
 /// Age beyond which a sample is discarded, in milliseconds.
 pub const SAMPLE_AGE_MS_MAX: u64 = 60_000;
 /// Maximum age of a sample that may move the cluster time by more than the allowed drift, in milliseconds. An
@@ -74,7 +74,7 @@ pub const FRESH_MS_MAX: u64 = 5_000;
 const MARK_LEAD_MS_MAX: u64 = 1_000;
 /// A sample is discarded if its error bound exceeds both half of the allowed drift and this value, in
 /// microseconds.
-const ERROR_US_USEFUL: u64 = 50_000;
+const TOLERATED_ERROR_US: u64 = 50_000;
 
 /// The state of this node's wall clock relative to its peers' clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl ClockState {
 
 /// The result of a clock vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Judgement {
+pub struct ClockVerdict {
     /// The cluster time minus the monotonic clock, in microseconds.
     pub offset_us: i64,
     /// The cluster time minus the wall clock, in microseconds. Zero while the wall clock is trusted.
@@ -114,7 +114,7 @@ pub struct Judgement {
     /// Number of clocks compared, including this node's.
     pub votes: usize,
     /// A lower bound on the HLC value that a majority of members has reached.
-    pub majority: Hlc,
+    pub majority_hlc: Hlc,
 }
 
 /// The measured skew of a peer's clock.
@@ -136,69 +136,69 @@ impl Skew {
 
 /// A node's clock agreement state. See the [module](self).
 #[derive(Clone, Debug)]
-pub struct Agreement {
+pub struct ClockAgreement {
     drift_us_max: i64,
     started: MonoMicros,
     samples: BTreeMap<NodeId, Sample>,
     /// Sequence number of the last probe sent to each peer.
-    asked: BTreeMap<NodeId, u64>,
-    questions: u64,
+    last_probe: BTreeMap<NodeId, u64>,
+    probes_sent: u64,
     /// The cluster time minus the monotonic clock, or `None` until there is a cluster time.
     offset_us: Option<i64>,
-    judgement: Judgement,
+    verdict: ClockVerdict,
 }
 
-impl Agreement {
+impl ClockAgreement {
     /// Creates the state of a process that started at `now`. `drift_ms_max` is the allowed clock drift.
-    pub fn new(drift_ms_max: u64, now: MonoMicros) -> Agreement {
-        Agreement {
+    pub fn new(drift_ms_max: u64, now: MonoMicros) -> ClockAgreement {
+        ClockAgreement {
             drift_us_max: signed(drift_ms_max.saturating_mul(1_000)),
             started: now,
             samples: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            questions: 0,
+            last_probe: BTreeMap::new(),
+            probes_sent: 0,
             offset_us: None,
-            judgement: Judgement::default(),
+            verdict: ClockVerdict::default(),
         }
     }
 
     /// Whether the node has a cluster time and may issue timestamps.
-    pub fn is_settled(&self) -> bool {
+    pub fn has_cluster_time(&self) -> bool {
         self.offset_us.is_some()
     }
 
     /// Selects the peers in `reachable` to probe in this round.
-    pub fn ask(&mut self, reachable: &[NodeId]) -> Vec<NodeId> {
-        let count = if self.is_settled() { ASKED_MAX } else { ASKED_SETTLING_MAX };
+    pub fn select_probe_targets(&mut self, reachable: &[NodeId]) -> Vec<NodeId> {
+        let count = if self.has_cluster_time() { PROBES_MAX } else { STARTUP_PROBES_MAX };
         let mut peers: Vec<NodeId> = reachable.to_vec();
-        peers.sort_by_key(|peer| self.asked.get(peer).copied());
+        peers.sort_by_key(|peer| self.last_probe.get(peer).copied());
         peers.truncate(count);
         for &peer in &peers {
-            self.questions += 1;
-            self.asked.insert(peer, self.questions);
+            self.probes_sent += 1;
+            self.last_probe.insert(peer, self.probes_sent);
         }
         peers
     }
 
     /// Records the reply from `peer` to a probe sent at `sent_at`. The reply arrived at `now` with `reading`
     /// and the timestamp `hlc`.
-    pub fn answered(
+    pub fn record_response(
         &mut self,
         peer: NodeId,
-        asked_at: MonoMicros,
+        sent_at: MonoMicros,
         now: MonoMicros,
         reading: ClockReading,
         hlc: Hlc,
     ) {
-        if asked_at > now || asked_at < self.started {
+        if sent_at > now || sent_at < self.started {
             return;
         }
-        let sample = Sample::new(asked_at, now, reading, hlc);
-        if sample.error_us(now) > ERROR_US_USEFUL.max(self.drift_us_max.unsigned_abs() / 2) {
+        let sample = Sample::new(sent_at, now, reading, hlc);
+        if sample.error_us(now) > TOLERATED_ERROR_US.max(self.drift_us_max.unsigned_abs() / 2) {
             return;
         }
-        let known = self.samples.get(&peer).map_or(sample, |known| known.followed_by(sample, now));
-        self.samples.insert(peer, known);
+        let previous = self.samples.get(&peer).map_or(sample, |previous| previous.combine(sample, now));
+        self.samples.insert(peer, previous);
     }
 
     /// The measured skew of each peer. `wall_us` is this node's wall clock, in microseconds since the Unix
@@ -214,18 +214,18 @@ impl Agreement {
     }
 
     /// The result of the last vote.
-    pub fn judgement(&self) -> Judgement {
-        self.judgement
+    pub fn verdict(&self) -> ClockVerdict {
+        self.verdict
     }
 
     /// Runs a vote between the local wall clock `wall_us` and the other members' clocks, and updates the
     /// cluster time. `members` includes this node, and `hlc` is its hybrid logical clock.
-    pub fn judge(&mut self, now: MonoMicros, wall_us: u64, hlc: Hlc, members: &[NodeId]) -> Judgement {
-        self.forget(now, members);
+    pub fn run_round(&mut self, now: MonoMicros, wall_us: u64, hlc: Hlc, members: &[NodeId]) -> ClockVerdict {
+        self.drop_stale_samples(now, members);
         let wall = own_offset(now, wall_us);
         let (offset, state) = if members.len() <= 1 {
             (wall, ClockState::Agreed)
-        } else if self.may_settle(now, members.len()) {
+        } else if self.can_vote(now, members.len()) {
             self.vote(now, wall, hlc, members.len())
         } else {
             (wall, ClockState::Settling)
@@ -233,49 +233,49 @@ impl Agreement {
         if state != ClockState::Settling {
             self.offset_us = Some(offset);
         }
-        self.judgement = Judgement {
+        self.verdict = ClockVerdict {
             offset_us: offset,
             correction_us: offset.saturating_sub(wall),
             state,
             votes: self.samples.len() + 1,
-            majority: self.majority(hlc, members.len()),
+            majority_hlc: self.majority_hlc(hlc, members.len()),
         };
-        self.judgement
+        self.verdict
     }
 
-    fn forget(&mut self, now: MonoMicros, members: &[NodeId]) {
+    fn drop_stale_samples(&mut self, now: MonoMicros, members: &[NodeId]) {
         self.samples
             .retain(|peer, sample| sample.age_us(now) <= SAMPLE_AGE_MS_MAX * 1_000 && members.contains(peer));
-        self.asked.retain(|peer, _| members.contains(peer));
+        self.last_probe.retain(|peer, _| members.contains(peer));
     }
 
     /// Whether enough members have voted to establish a cluster time, or the startup wait has elapsed.
-    fn may_settle(&self, now: MonoMicros, members: usize) -> bool {
-        let has_waited = now.micros_since(self.started) >= SETTLE_MS_MAX * 1_000;
-        self.is_settled() || self.samples.len() + 1 >= most(members) || has_waited
+    fn can_vote(&self, now: MonoMicros, members: usize) -> bool {
+        let has_waited = now.micros_since(self.started) >= STARTUP_WAIT_MS_MAX * 1_000;
+        self.has_cluster_time() || self.samples.len() + 1 >= votes_needed(members) || has_waited
     }
 
     fn vote(&self, now: MonoMicros, wall: i64, hlc: Hlc, members: usize) -> (i64, ClockState) {
-        let before = self.offset_us.or_else(|| self.time_of_peers());
-        let reference = before.unwrap_or(wall);
+        let previous = self.offset_us.or_else(|| self.median_peer_time());
+        let reference = previous.unwrap_or(wall);
         let votes = self.samples.values().map(|sample| sample.nearest_to(reference, now)).chain([wall]);
         let votes: Vec<i64> = votes.collect();
         let is_far = |from: i64, to: i64| from.abs_diff(to) > self.drift_us_max.unsigned_abs();
         let (low, high) = medians(votes.clone());
-        let at_start = || if self.is_before(low, now, hlc) { high } else { low };
-        let mut time = before.map_or_else(at_start, |before| before.clamp(low, high));
-        if before.is_some() && is_far(reference, time) {
+        let at_start = || if self.is_behind_issued_timestamps(low, now, hlc) { high } else { low };
+        let mut time = previous.map_or_else(at_start, |previous| previous.clamp(low, high));
+        if previous.is_some() && is_far(reference, time) {
             let is_beyond = |vote: i64| is_far(reference, vote) && (vote > reference) == (time > reference);
             let is_fresh = |sample: &&Sample| sample.age_us(now) <= FRESH_MS_MAX * 1_000;
             let fresh = self.samples.values().filter(is_fresh);
             let beyond = fresh.filter(|sample| is_beyond(sample.nearest_to(reference, now))).count();
-            if beyond + usize::from(is_beyond(wall)) < most(members) {
+            if beyond + usize::from(is_beyond(wall)) < votes_needed(members) {
                 time = reference;
             }
         }
         if !is_far(time, wall) {
             (wall, ClockState::Agreed)
-        } else if votes.len() >= most(members) {
+        } else if votes.len() >= votes_needed(members) {
             (time, ClockState::Outvoted)
         } else {
             (time, ClockState::Unconfirmed)
@@ -284,20 +284,20 @@ impl Agreement {
 
     /// Whether a clock at `offset_us` must be wrong, because it is behind the timestamps that this node
     /// issued before it restarted.
-    fn is_before(&self, offset_us: i64, now: MonoMicros, hlc: Hlc) -> bool {
+    fn is_behind_issued_timestamps(&self, offset_us: i64, now: MonoMicros, hlc: Hlc) -> bool {
         let stamped = own_offset(now, hlc.millis().saturating_sub(MARK_LEAD_MS_MAX).saturating_mul(1_000));
         offset_us < stamped.saturating_sub(self.drift_us_max)
     }
 
     /// The median cluster time of the peers that have one.
-    fn time_of_peers(&self) -> Option<i64> {
+    fn median_peer_time(&self) -> Option<i64> {
         let times = self.samples.values().filter_map(|sample| Some(sample.offset_us + sample.correction_us?));
         let times: Vec<i64> = times.collect();
         (!times.is_empty()).then(|| medians(times).0)
     }
 
     /// The highest HLC value that more than half of the members are known to have reached.
-    fn majority(&self, hlc: Hlc, members: usize) -> Hlc {
+    fn majority_hlc(&self, hlc: Hlc, members: usize) -> Hlc {
         let mut clocks: Vec<Hlc> = self.samples.values().map(|sample| sample.hlc).chain([hlc]).collect();
         clocks.sort_unstable_by(|a, b| b.cmp(a));
         clocks.get(members / 2).copied().unwrap_or(Hlc::ZERO)
@@ -305,7 +305,7 @@ impl Agreement {
 }
 
 /// The number of votes that counts as a majority of `members`.
-fn most(members: usize) -> usize {
+fn votes_needed(members: usize) -> usize {
     (members / 2 + 1).min(VOTES_MAX)
 }
 

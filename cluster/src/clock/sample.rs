@@ -26,7 +26,7 @@ pub(super) struct Sample {
     error_us: u64,
     at: MonoMicros,
     /// When the peer last replied.
-    heard_at: MonoMicros,
+    responded_at: MonoMicros,
     /// The peer's cluster time minus its wall clock, or `None` if it has no cluster time yet.
     pub(super) correction_us: Option<i64>,
     /// The peer's hybrid logical clock.
@@ -35,14 +35,14 @@ pub(super) struct Sample {
 
 impl Sample {
     /// Creates a sample from a reply received at `now` to a probe sent at `sent_at`.
-    pub(super) fn new(asked_at: MonoMicros, now: MonoMicros, reading: ClockReading, hlc: Hlc) -> Sample {
-        let half = now.micros_since(asked_at) / 2;
-        let middle = signed(asked_at.0.saturating_add(half));
+    pub(super) fn new(sent_at: MonoMicros, now: MonoMicros, reading: ClockReading, hlc: Hlc) -> Sample {
+        let half = now.micros_since(sent_at) / 2;
+        let middle = signed(sent_at.0.saturating_add(half));
         Sample {
             offset_us: signed(reading.wall_us).saturating_sub(middle),
             error_us: half + 1,
             at: now,
-            heard_at: now,
+            responded_at: now,
             correction_us: reading.time_us.map(|time| signed(time).saturating_sub(signed(reading.wall_us))),
             hlc,
         }
@@ -55,15 +55,15 @@ impl Sample {
 
     /// Time since the peer last replied, in microseconds.
     pub(super) fn age_us(&self, now: MonoMicros) -> u64 {
-        now.micros_since(self.heard_at)
+        now.micros_since(self.responded_at)
     }
 
     /// Combines this sample with `newer`, keeping the more precise offset unless the two contradict each
     /// other.
-    pub(super) fn followed_by(self, newer: Sample, now: MonoMicros) -> Sample {
-        let is_vaguer = newer.error_us > self.error_us(now);
-        let apart = self.offset_us.abs_diff(newer.offset_us);
-        if is_vaguer && apart <= newer.error_us + self.error_us(now) {
+    pub(super) fn combine(self, newer: Sample, now: MonoMicros) -> Sample {
+        let is_less_precise = newer.error_us > self.error_us(now);
+        let difference = self.offset_us.abs_diff(newer.offset_us);
+        if is_less_precise && difference <= newer.error_us + self.error_us(now) {
             return Sample { offset_us: self.offset_us, error_us: self.error_us, at: self.at, ..newer };
         }
         newer
@@ -95,36 +95,36 @@ mod tests {
 
     /// A sample from a peer whose wall clock is `offset` ahead of the local monotonic clock. The probe takes
     /// `request_us` microseconds, and the reply takes `reply_us`.
-    fn measured(asked: u64, there: u64, back: u64, offset: u64) -> Sample {
-        let reading = ClockReading { wall_us: asked + there + offset, time_us: None };
-        Sample::new(at(asked), at(asked + there + back), reading, Hlc::ZERO)
+    fn measured(sent_at: u64, request_us: u64, reply_us: u64, offset: u64) -> Sample {
+        let reading = ClockReading { wall_us: sent_at + request_us + offset, time_us: None };
+        Sample::new(at(sent_at), at(sent_at + request_us + reply_us), reading, Hlc::ZERO)
     }
 
     proptest! {
         #[test]
-        fn the_truth_lies_within_the_error_whichever_way_was_slow(
-            asked in 0..SECOND, there in 0..SECOND, back in 0..SECOND, offset in 0..1_000 * SECOND,
+        fn the_true_offset_is_within_the_error_bound_for_asymmetric_delays(
+            sent_at in 0..SECOND, request_us in 0..SECOND, reply_us in 0..SECOND, offset in 0..1_000 * SECOND,
         ) {
-            let sample = measured(asked, there, back, offset);
+            let sample = measured(sent_at, request_us, reply_us, offset);
             let error = sample.offset_us.abs_diff(signed(offset));
-            prop_assert!(error <= sample.error_us(at(asked + there + back)));
-            prop_assert!(sample.error_us(at(asked + there + back)) <= (there + back) / 2 + 1);
+            prop_assert!(error <= sample.error_us(at(sent_at + request_us + reply_us)));
+            prop_assert!(sample.error_us(at(sent_at + request_us + reply_us)) <= (request_us + reply_us) / 2 + 1);
         }
 
         #[test]
-        fn delays_never_make_it_worse(
+        fn delayed_responses_never_degrade_the_estimate(
             trips in proptest::collection::vec((0..SECOND, 0..SECOND), 1..20),
         ) {
             let offset = 77 * SECOND;
             let mut known: Option<Sample> = None;
-            let mut least = u64::MAX;
-            for (index, (there, back)) in trips.into_iter().enumerate() {
-                let asked = index as u64 * SECOND;
-                let now = at(asked + there + back);
-                let sample = measured(asked, there, back, offset);
-                least = least.saturating_add(DRIFT_PPM * 3).min(sample.error_us(now));
-                let next = known.map_or(sample, |known| known.followed_by(sample, now));
-                prop_assert!(next.error_us(now) <= least, "{} after {least}", next.error_us(now));
+            let mut best_error = u64::MAX;
+            for (index, (request_us, reply_us)) in trips.into_iter().enumerate() {
+                let sent_at = index as u64 * SECOND;
+                let now = at(sent_at + request_us + reply_us);
+                let sample = measured(sent_at, request_us, reply_us, offset);
+                best_error = best_error.saturating_add(DRIFT_PPM * 3).min(sample.error_us(now));
+                let next = known.map_or(sample, |known| known.combine(sample, now));
+                prop_assert!(next.error_us(now) <= best_error, "{} after {best_error}", next.error_us(now));
                 prop_assert!(next.offset_us.abs_diff(signed(offset)) <= next.error_us(now));
                 known = Some(next);
             }
@@ -132,19 +132,19 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_is_noticed_by_the_next_answer_however_slow() {
-        let sharp = measured(0, 100, 100, 5_000 * SECOND);
+    fn a_clock_jump_is_detected_even_by_a_slow_response() {
+        let precise = measured(0, 100, 100, 5_000 * SECOND);
         let now = at(10 * SECOND + 600_000);
         let slow = measured(10 * SECOND, 500_000, 100_000, 1_400 * SECOND);
-        assert_eq!(sharp.followed_by(slow, now), slow);
+        assert_eq!(precise.combine(slow, now), slow);
         let same = measured(10 * SECOND, 500_000, 100_000, 5_000 * SECOND);
-        assert_eq!(sharp.followed_by(same, now).offset_us, sharp.offset_us);
-        let sharper = measured(10 * SECOND, 20, 20, 5_000 * SECOND);
-        assert_eq!(sharp.followed_by(sharper, now), sharper);
+        assert_eq!(precise.combine(same, now).offset_us, precise.offset_us);
+        let more_precise = measured(10 * SECOND, 20, 20, 5_000 * SECOND);
+        assert_eq!(precise.combine(more_precise, now), more_precise);
     }
 
     #[test]
-    fn what_a_sample_cannot_tell_apart_counts_as_equal() {
+    fn offsets_within_the_error_bound_compare_as_equal() {
         let sample = measured(0, 100, 300, 10 * SECOND);
         let now = at(400);
         let (offset, error) = (sample.offset_us, 201);

@@ -4,49 +4,49 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_storage::{Hint, Hlc, Record, Sample, SlotSet, StorageError};
+use gyre_storage::{EvictionSample, Hint, Hlc, Record, SlotSet, StorageError};
 
-use super::forming::SeedNews;
-use super::job::{Done, Job};
+use super::bootstrap::SeedEvent;
+use super::job::{JobResult, StorageJob};
 use crate::actor::Actor;
-use crate::clock::agreement::{Judgement, Skew};
-use crate::decide::Standing;
-use crate::evict::{EvictionStatus, Limit};
-use crate::forming::FormingOptions;
-use crate::gossip::{Cause, GossipSettings, KeptFor, PeerView};
-use crate::hints::{HINT_WINDOW_DEFAULT, REPLAY_RATE_DEFAULT, TargetStatus};
+use crate::bootstrap::BootstrapOptions;
+use crate::clock::agreement::{ClockVerdict, Skew};
+use crate::evict::{DataLimit, EvictionStatus};
+use crate::gossip::{DownCause, GossipSettings, HintTargetSet, PeerView};
+use crate::hints::{HINT_WINDOW_DEFAULT, HintTargetStatus, REPLAY_RATE_DEFAULT};
 use crate::message::ClockReading;
 use crate::node::NodeId;
-use crate::purge::absence::Vote;
-use crate::purge::{GRACE_DEFAULT, PurgeStatus};
-use crate::repair::{INTERVAL_DEFAULT, Moved, RATE_DEFAULT, RepairStatus, Trouble};
+use crate::paxos::ProposalStatus;
+use crate::repair::{INTERVAL_DEFAULT, RATE_DEFAULT, RepairError, RepairStatus, TransferStats};
 use crate::ring::Ring;
 use crate::sweep::{SWEEP_INTERVAL_DEFAULT, SweepStatus};
 use crate::time::{MonoMicros, Now};
+use crate::tombstone_gc::member_expiry::ExpiryVote;
+use crate::tombstone_gc::{GRACE_DEFAULT, GcStatus};
 use crate::topology::{Endpoint, Plan, Topology};
-use crate::tracking::{Heard, STALENESS_DEFAULT};
-use crate::transition::{FILL_RATE_DEFAULT, Obstacle, Progress, REPLACE_AFTER_DEFAULT};
+use crate::tracking::{STALENESS_DEFAULT, WriteNotifications};
+use crate::transition::{Obstacle, REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT, TransitionProgress};
 
 /// Parameters that are fixed for the lifetime of the process.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct ControlOptions {
     /// This node.
     pub node: NodeId,
     /// The actor id for this process's counter cells. It changes on every start.
     pub actor: Actor,
     /// Random seed for peer selection.
-    pub random: u64,
+    pub random_seed: u64,
     /// How long a coordinator waits for replicas.
     pub request_timeout: Duration,
     /// Addresses of the configured seed nodes.
     pub seeds: Vec<Endpoint>,
     /// Bootstrap options; `None` if the node already belongs to a cluster.
-    pub forming: Option<FormingOptions>,
+    pub bootstrap: Option<BootstrapOptions>,
 }
 
 /// Settings that an operator can change at run time.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct ControlSettings {
     pub gossip: GossipSettings,
     /// The grace period: the minimum age of a tombstone before tombstone GC, and how long a member must be
     /// down before it expires. A value greater than the time since 1970 disables both.
@@ -61,7 +61,7 @@ pub struct Settings {
     /// Records per second that anti-entropy sends and receives.
     pub repair_rate: u32,
     /// Replaces `repair_rate` during a ring transition, for streaming.
-    pub fill_rate: u32,
+    pub streaming_rate: u32,
     /// An owner that is down for longer than this is replaced by the other nodes. Zero disables replacement.
     pub replace_after: Duration,
     /// Interval between runs of the expiry sweeper.
@@ -69,35 +69,35 @@ pub struct Settings {
     /// Maximum staleness of a client-side cache entry ([`crate::tracking`]).
     pub staleness: Duration,
     /// The data size limit and eviction policy.
-    pub limit: Limit,
+    pub limit: DataLimit,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ControlSettings {
+    fn default() -> ControlSettings {
+        ControlSettings {
             gossip: GossipSettings::default(),
             grace: GRACE_DEFAULT,
             hint_window: HINT_WINDOW_DEFAULT,
             hint_rate: REPLAY_RATE_DEFAULT,
             repair_interval: INTERVAL_DEFAULT,
             repair_rate: RATE_DEFAULT,
-            fill_rate: FILL_RATE_DEFAULT,
+            streaming_rate: STREAMING_RATE_DEFAULT,
             replace_after: REPLACE_AFTER_DEFAULT,
             sweep_interval: SWEEP_INTERVAL_DEFAULT,
             staleness: STALENESS_DEFAULT,
-            limit: Limit::default(),
+            limit: DataLimit::default(),
         }
     }
 }
 
 /// State that the control plane cannot observe itself. The shell passes it with every input.
 #[derive(Clone, Copy, Debug)]
-pub struct Here {
+pub struct ControlContext {
     pub now: Now,
     /// The wall clock, in microseconds since the Unix epoch.
     pub wall_us: u64,
-    pub settings: Settings,
-    /// This process's incarnation number. It can increase while the process runs ([`crate::starts`]).
+    pub settings: ControlSettings,
+    /// This process's incarnation number. It can increase while the process runs ([`crate::incarnation`]).
     pub incarnation: u64,
     /// Number of connected clients.
     pub clients: u64,
@@ -111,14 +111,14 @@ pub struct Here {
 
 /// An event for the control plane.
 #[derive(Debug)]
-pub enum Input {
-    /// Time has passed, or [`Here`] or the state of the store has changed.
+pub enum ControlInput {
+    /// Time has passed, or [`ControlContext`] or the state of the store has changed.
     Tick,
     /// The state of the connection to a seed has changed.
     Seed {
         /// Index into the configured seeds.
         seed: usize,
-        news: SeedNews,
+        event: SeedEvent,
     },
     /// The link to a peer has opened or closed.
     Linked { peer: NodeId, is_linked: bool },
@@ -126,7 +126,7 @@ pub enum Input {
     Clock {
         peer: NodeId,
         /// When the ping was sent; also its nonce.
-        asked_at: MonoMicros,
+        sent_at: MonoMicros,
         reading: ClockReading,
         /// The timestamp of the reply.
         hlc: Hlc,
@@ -134,7 +134,7 @@ pub enum Input {
     /// The cluster has been bootstrapped, or its topology document has changed.
     Topology {
         topology: Box<Topology>,
-        /// The current and future replicas of each slot ([`Rings::keepers`](crate::topology::Rings)).
+        /// The current and future replicas of each slot ([`Rings::joint`](crate::topology::Rings)).
         ring: Arc<Ring>,
     },
     /// A message has arrived.
@@ -143,11 +143,11 @@ pub enum Input {
         /// The encoded [`Message`](crate::message::Message).
         bytes: Vec<u8>,
     },
-    /// A [`Job`] has completed.
-    Done {
-        done: Done,
+    /// A [`StorageJob`] has completed.
+    JobDone {
+        result: JobResult,
         /// Its run time, excluding the wait for a thread.
-        took: Duration,
+        elapsed: Duration,
     },
     /// The replay of a hint has completed.
     Replayed {
@@ -156,9 +156,9 @@ pub enum Input {
         /// The record that the target now holds; `None` if it did not acknowledge.
         record: Option<Record>,
     },
-    /// [`Effect::Evict`] has completed and deleted `keys` keys.
+    /// [`ControlEffect::Evict`] has completed and deleted `keys` keys.
     Evicted { keys: u64 },
-    /// Every coordinator has applied [`Effect::Fence`], and all writes accepted before the fence are stored.
+    /// Every coordinator has applied [`ControlEffect::Fence`], and all writes accepted before the fence are stored.
     Fenced {
         /// The epoch.
         epoch: u64,
@@ -171,33 +171,33 @@ pub enum Input {
 
 /// An action for the shell to perform.
 #[derive(Debug)]
-pub enum Effect {
+pub enum ControlEffect {
     /// Send a message. Without a link it is dropped, and the sender times out or sends it again.
     Send {
         to: NodeId,
         /// The encoded [`Message`](crate::message::Message).
         bytes: Vec<u8>,
     },
-    /// Run a storage operation on a thread that may block. Completes with [`Input::Done`].
-    Job(Job),
+    /// Run a storage operation on a thread that may block. Completes with [`ControlInput::JobDone`].
+    Job(StorageJob),
     /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the record of the hinted key.
-    /// Completes with [`Input::Replayed`].
+    /// Completes with [`ControlInput::Replayed`].
     Replay { target: NodeId, hint: Hint },
-    /// Have a coordinator [close](crate::coordinator::Coordinator::close) a key whose collection has expired.
-    Close { db: u8, key: Vec<u8> },
+    /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key whose collection has expired.
+    DeleteExpired { db: u8, key: Vec<u8> },
     /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys. Completes with
-    /// [`Input::Evicted`].
-    Evict(Vec<Sample>),
+    /// [`ControlInput::Evicted`].
+    Evict(Vec<EvictionSample>),
     /// Notify every coordinator that the failure detector considers the peer up or down.
-    Judged {
+    PeerLiveness {
         peer: NodeId,
         /// Why the peer is down; `None` if it is up.
-        down: Option<Cause>,
+        down: Option<DownCause>,
     },
     /// Notify every coordinator whether the peer has free disk space.
-    Room { peer: NodeId, has_room: bool },
+    PeerDiskSpace { peer: NodeId, has_free_space: bool },
     /// Notify every coordinator of the targets for which `holder`, possibly this node, now holds hints.
-    Kept { keeper: NodeId, kept_for: KeptFor },
+    HintTargets { holder: NodeId, hint_targets: HintTargetSet },
     /// Connect to a node that is not yet in any topology document. Emitted repeatedly.
     Dial {
         node: NodeId,
@@ -209,12 +209,12 @@ pub enum Effect {
         topology: Box<Topology>,
         /// Set if the cluster knows this node as a member with data that this disk lacks: the incarnation
         /// under which it reclaims that identity.
-        lost_as: Option<u64>,
+        rejoin_incarnation: Option<u64>,
     },
     /// Exit with this message: the problem needs an operator.
-    GiveUp(String),
+    Exit(String),
     /// Have every coordinator [reject](crate::coordinator::Coordinator::fence) requests from earlier epochs.
-    /// Completes with [`Input::Fenced`] once all of them do and the writes accepted earlier are stored.
+    /// Completes with [`ControlInput::Fenced`] once all of them do and the writes accepted earlier are stored.
     Fence {
         /// The epoch.
         epoch: u64,
@@ -224,94 +224,94 @@ pub enum Effect {
     /// The owners have chosen this plan by Paxos: write it to the topology document.
     Decided(Box<Plan>),
     /// Mark this member as expired in the topology document.
-    Lapse(Vote),
+    ExpireMember(ExpiryVote),
     /// Invalidate client-side cache entries for these changes.
-    Changed(Heard),
+    Invalidate(WriteNotifications),
     /// Log this event.
-    News(News),
+    Log(ControlEvent),
 }
 
 /// An event to report to the operator.
 #[derive(Debug)]
-pub enum News {
+pub enum ControlEvent {
     /// A storage operation failed.
     Failed {
         /// The operation, worded to follow "cannot".
-        what: &'static str,
+        description: &'static str,
         error: StorageError,
     },
     /// A peer sent a malformed message.
-    Refused {
+    MalformedMessage {
         peer: NodeId,
         /// The protocol that the message belongs to.
-        what: &'static str,
+        description: &'static str,
     },
     /// Bootstrap is still waiting, for this reason.
-    NotFormed(String),
+    BootstrapWaiting(String),
     /// Paxos failed to choose the next ring plan and will be retried. Lists the voters that did not reply,
     /// and those that rejected the proposal with their reasons.
-    Undecided(Standing),
+    PaxosFailed(ProposalStatus),
     /// A file failed its checksum; salvage is starting.
-    Damaged,
+    CorruptionDetected,
     /// Salvage has completed or failed.
-    Mended {
+    Salvaged {
         /// Number of slots that may have lost rows.
         lost: Result<usize, StorageError>,
         /// Whether those slots have other replicas.
         has_replicas: bool,
     },
     /// The result of comparing this node's wall clock with its peers'. Repeated while the clock is wrong.
-    Clock(Judgement),
+    Clock(ClockVerdict),
     /// A peer's clock skew has exceeded the limit or returned within it. Reported only while this node's own
     /// clock is correct.
     PeerClock {
         /// The peer and its skew.
         skew: Skew,
         /// Whether the skew exceeds the limit.
-        is_astray: bool,
+        is_skewed: bool,
     },
     /// The given peer has been down for longer than the hint window, so no more hints are stored for it.
     HintsClosed(NodeId),
     /// An anti-entropy session has ended.
-    Exchanged {
+    RepairSessionEnded {
         peer: NodeId,
-        moved: Moved,
+        stats: TransferStats,
         /// Why the session was aborted, if it was.
-        trouble: Option<Trouble>,
+        error: Option<RepairError>,
     },
     /// These nodes now block tombstone GC.
-    PurgingHeldUp(Vec<NodeId>),
+    GcBlocked(Vec<NodeId>),
 }
 
 /// A snapshot of the control plane's state.
 #[derive(Clone, Debug, Default)]
-pub struct Status {
+pub struct ControlStatus {
     /// The reason that bootstrap is waiting; empty once the cluster exists.
-    pub awaited: String,
+    pub bootstrap_wait_reason: String,
     /// The result of the last clock comparison.
-    pub clock: Judgement,
+    pub clock: ClockVerdict,
     /// The skew of each peer's wall clock at that comparison.
     pub skews: Vec<Skew>,
     /// The gossip state of the other members after the last round, sorted by id.
     pub peers: Vec<PeerView>,
     /// How long this node has observed each down member to be down.
-    pub away: BTreeMap<NodeId, Duration>,
+    pub downtimes: BTreeMap<NodeId, Duration>,
     /// Hint replay status for each target.
-    pub hints: Vec<TargetStatus>,
+    pub hints: Vec<HintTargetStatus>,
     pub repair: RepairStatus,
-    pub purge: PurgeStatus,
+    pub gc: GcStatus,
     pub sweep: SweepStatus,
     pub eviction: EvictionStatus,
     /// This node's progress in the ring transition.
-    pub progress: Progress,
+    pub progress: TransitionProgress,
     /// The obstacle, if any, that keeps the ring from reaching its desired layout.
     pub obstacle: Option<Obstacle>,
 }
 
-impl Status {
+impl ControlStatus {
     /// The gossip state of `peer`.
     pub fn peer(&self, peer: NodeId) -> Option<&PeerView> {
-        let place = self.peers.binary_search_by_key(&peer, |view| view.id).ok()?;
-        self.peers.get(place)
+        let index = self.peers.binary_search_by_key(&peer, |view| view.id).ok()?;
+        self.peers.get(index)
     }
 }

@@ -6,69 +6,73 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gyre_storage::{SLOTS, StorageError, Use, Weighed};
+use gyre_storage::{AccessReport, MeasuredPage, SLOTS, StorageError};
 
-use super::agenda::Part;
-use super::{Control, Effect, Here, Job, or_news, send};
+use super::timers::Task;
+use super::{Control, ControlContext, ControlEffect, StorageJob, ok_or_log, send};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::{Malformed, Reader};
 
 /// Interval between checks of the bytes written and the keys read.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks while no limit is set.
-const LOOK_EVERY_IDLE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(1);
 
 impl Control {
     /// Advances the evictor.
-    pub(super) fn evict(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        let limit = here.settings.limit;
-        if limit.bytes > 0 && limit.policy.goes_by_use() {
-            self.store.usage().turn_on(here.now.wall, limit.usage_bytes);
-            self.tell_uses(effects);
+    pub(super) fn evict(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
+        let limit = context.settings.limit;
+        if limit.bytes > 0 && limit.policy.needs_access_tracking() {
+            self.store.access_stats().enable(context.now.wall, limit.usage_bytes);
+            self.send_access_counts(effects);
         } else {
-            self.store.usage().turn_off();
+            self.store.access_stats().disable();
         }
-        if self.clock.is_settled() {
+        if self.clock.is_trusted() {
             let mut evictor = std::mem::take(&mut self.evictor);
-            let led = || (0..SLOTS).filter(|slot| self.first_up(*slot) == Some(self.options.node)).collect();
-            let step = evictor.step(here.now, limit, self.store.bytes_written(), led);
-            effects.extend(step.map(|step| Effect::Job(Job::Weigh(step))));
+            let primary_slots =
+                || (0..SLOTS).filter(|slot| self.primary_of(*slot) == Some(self.options.node)).collect();
+            let step = evictor.step(context.now, limit, self.store.bytes_written(), primary_slots);
+            effects.extend(step.map(|step| ControlEffect::Job(StorageJob::Measure(step))));
             self.evictor = evictor;
         }
-        here.now.mono + if limit.bytes > 0 { LOOK_EVERY } else { LOOK_EVERY_IDLE }
+        context.now.mono + if limit.bytes > 0 { CHECK_INTERVAL } else { CHECK_INTERVAL_IDLE }
     }
 
-    pub(super) fn weighed(
+    pub(super) fn on_measured(
         &mut self,
-        here: &Here,
-        page: Result<Weighed, StorageError>,
-        effects: &mut Vec<Effect>,
+        context: &ControlContext,
+        page: Result<MeasuredPage, StorageError>,
+        effects: &mut Vec<ControlEffect>,
     ) {
-        let page = or_news(page, "measure key sizes for max-data", effects);
-        let victims = self.evictor.weighed(here.now.mono, here.settings.limit, page);
-        effects.extend((!victims.is_empty()).then_some(Effect::Evict(victims)));
-        self.agenda.at(Part::Evict, here.now.mono);
+        let page = ok_or_log(page, "measure key sizes for max-data", effects);
+        let victims = self.evictor.on_measured(context.now.mono, context.settings.limit, page);
+        effects.extend((!victims.is_empty()).then_some(ControlEffect::Evict(victims)));
+        self.timers.schedule(Task::Evict, context.now.mono);
     }
 
-    fn tell_uses(&self, effects: &mut Vec<Effect>) {
-        let mut by_leader = BTreeMap::<NodeId, Vec<u8>>::new();
-        for (slot, Use { hash, reads }) in self.store.usage().take_news() {
-            if let Some(leader) = self.first_up(slot).filter(|leader| *leader != self.options.node) {
-                by_leader
-                    .entry(leader)
+    fn send_access_counts(&self, effects: &mut Vec<ControlEffect>) {
+        let mut by_primary = BTreeMap::<NodeId, Vec<u8>>::new();
+        for (slot, AccessReport { hash, reads }) in self.store.access_stats().take_reports() {
+            if let Some(primary) = self.primary_of(slot).filter(|primary| *primary != self.options.node) {
+                by_primary
+                    .entry(primary)
                     .or_default()
                     .extend(hash.to_le_bytes().into_iter().chain(reads.to_le_bytes()));
             }
         }
-        effects.extend(by_leader.iter().map(|(leader, bytes)| send(*leader, &Message::Used { bytes })));
+        effects
+            .extend(by_primary.iter().map(|(primary, bytes)| send(*primary, &Message::KeyUsage { bytes })));
     }
 
-    pub(super) fn hear_uses(&self, bytes: &[u8]) -> Result<(), Malformed> {
-        let mut from = Reader::new(bytes);
-        while from.end().is_err() {
-            self.store.usage().hear(Use { hash: from.u64()?, reads: from.u16()? });
+    pub(super) fn on_access_counts(&self, bytes: &[u8]) -> Result<(), Malformed> {
+        let mut reader = Reader::new(bytes);
+        while reader.end().is_err() {
+            self.store
+                .access_stats()
+                .apply_report(AccessReport { hash: reader.u64()?, reads: reader.u16()? });
         }
         Ok(())
     }

@@ -3,33 +3,33 @@
 use std::sync::Arc;
 
 use gyre_storage::{
-    ExpiryPass, Hint, Hlc, PurgeHorizon, PurgeStep, Slot, SlotSet, StorageError, Store, SweepStep,
-    UnixMillis, Weigh, Weighed,
+    ExpiryPass, GcWatermark, Hint, Hlc, MeasureRequest, MeasuredPage, PurgeStep, Slot, SlotSet, StorageError,
+    Store, SweepStep, UnixMillis,
 };
 
 use crate::coordinator::TransactionTable;
-use crate::hints::Replayed;
+use crate::hints::DeliveredHint;
 use crate::node::NodeId;
-use crate::purge::kept::{self, Keeper};
-use crate::repair::{Answer, Entry, Work, WorkId};
+use crate::repair::{KeyRecord, RepairWork, WorkId, WorkOutput};
 use crate::ring::Ring;
-use crate::sweep::Sweep;
+use crate::sweep::SweepRequest;
+use crate::tombstone_gc::retention::{self, RowHolder};
 
 /// Metadata record of the verified times of anti-entropy.
 pub(super) const META_VERIFIED: &str = "verified";
 /// Metadata record of this node's Paxos vote.
 pub(super) const META_VOTE: &str = "vote";
 /// Metadata record of how long members have been down.
-pub(super) const META_ABSENCES: &str = "absences";
+pub(super) const META_DOWNTIMES: &str = "absences";
 
-/// A storage operation. The shell runs it on a thread that may block, and passes the result of [`Job::run`]
+/// A storage operation. The shell runs it on a thread that may block, and passes the result of [`StorageJob::run`]
 /// back as an input.
 #[derive(Debug)]
-pub enum Job {
+pub enum StorageJob {
     /// A step of the expiry sweeper.
-    Sweep(Sweep),
+    Sweep(SweepRequest),
     /// A step of eviction.
-    Weigh(Weigh),
+    Measure(MeasureRequest),
     ReadHints {
         target: NodeId,
         /// Resume after this hint; `None` starts at the first.
@@ -40,7 +40,7 @@ pub enum Job {
     DropHints {
         target: NodeId,
         /// The acknowledged hints.
-        replayed: Vec<Replayed>,
+        replayed: Vec<DeliveredHint>,
     },
     /// A step of a pass that deletes expired hints.
     ExpireHints {
@@ -53,20 +53,20 @@ pub enum Job {
     /// A step of anti-entropy.
     Repair {
         /// Identifies the result.
-        ticket: WorkId,
-        work: Work,
+        work_id: WorkId,
+        work: RepairWork,
     },
     /// Read the slots that are marked for repair.
     ReadMarks,
     /// Clear these repair marks.
     ClearMarks(Vec<(Slot, Hlc)>),
     /// Delete records that were held for other nodes.
-    Forget(Vec<Entry>),
+    DeleteRecords(Vec<KeyRecord>),
     /// Persist the verified times of anti-entropy, together with every row committed earlier.
     SaveVerified(Vec<u8>),
     /// Persist this node's Paxos vote durably.
     SaveVote(Vec<u8>),
-    RaiseHorizons(Vec<(Slot, PurgeHorizon)>),
+    RaiseWatermarks(Vec<(Slot, GcWatermark)>),
     /// A step of tombstone GC.
     Purge {
         /// The slots, each with the position prefix at which to resume.
@@ -74,19 +74,19 @@ pub enum Job {
         /// Maximum number of keys to examine across all slots.
         keys: usize,
     },
-    /// Compute the retention floor ([`kept::floor`]).
-    LookForKept {
+    /// Compute the retention floor ([`retention::compute_floor`]).
+    ComputeRetentionFloor {
         /// The replicas of each slot.
         ring: Arc<Ring>,
         /// This node.
-        keeper: Keeper,
+        holder: RowHolder,
         /// This node's hybrid logical clock.
         clock: Hlc,
         /// Orphaned rows older than this are deleted.
-        forget_before: Hlc,
+        delete_before: Hlc,
     },
     /// Persist how long members have been down.
-    SaveAbsences(Vec<u8>),
+    SaveDowntimes(Vec<u8>),
     /// Recount a batch of keys.
     Count {
         now: UnixMillis,
@@ -94,7 +94,7 @@ pub enum Job {
         keys: usize,
     },
     /// Salvage corrupt files: replace them with their readable contents.
-    Mend {
+    Salvage {
         /// Whether other replicas hold the same data.
         has_replicas: bool,
     },
@@ -102,91 +102,103 @@ pub enum Job {
     Compact,
 }
 
-/// The result of a [`Job`].
+/// The result of a [`StorageJob`].
 #[derive(Debug)]
-pub enum Done {
-    /// Result of [`Job::Sweep`].
+pub enum JobResult {
+    /// Result of [`StorageJob::Sweep`].
     Swept(Result<SweepStep, StorageError>),
-    /// Result of [`Job::Weigh`].
-    Weighed(Result<Weighed, StorageError>),
-    /// Result of [`Job::ReadHints`].
+    /// Result of [`StorageJob::Measure`].
+    Measured(Result<MeasuredPage, StorageError>),
+    /// Result of [`StorageJob::ReadHints`].
     HintsRead(NodeId, Result<Vec<Hint>, StorageError>),
-    /// Result of [`Job::DropHints`].
+    /// Result of [`StorageJob::DropHints`].
     HintsDropped(NodeId, Result<(), StorageError>),
-    /// Result of [`Job::ExpireHints`]: where the pass resumes, or `None` if it is complete.
+    /// Result of [`StorageJob::ExpireHints`]: where the pass resumes, or `None` if it is complete.
     HintsExpired(Result<Option<ExpiryPass>, StorageError>),
-    /// Result of [`Job::Repair`].
-    Repaired(WorkId, Result<Answer, StorageError>),
-    /// Result of [`Job::ReadMarks`].
+    /// Result of [`StorageJob::Repair`].
+    Repaired(WorkId, Result<WorkOutput, StorageError>),
+    /// Result of [`StorageJob::ReadMarks`].
     Marks(Result<Vec<(Slot, Hlc)>, StorageError>),
-    /// Result of [`Job::SaveVerified`].
+    /// Result of [`StorageJob::SaveVerified`].
     VerifiedSaved(Result<(), StorageError>),
-    /// Result of [`Job::SaveVote`].
-    Voted(Result<(), StorageError>),
-    /// Result of [`Job::RaiseHorizons`].
-    HorizonsRaised(Result<(), StorageError>),
-    /// Result of [`Job::Purge`]: one entry for each slot that the step reached, in order.
+    /// Result of [`StorageJob::SaveVote`].
+    VoteSaved(Result<(), StorageError>),
+    /// Result of [`StorageJob::RaiseWatermarks`].
+    WatermarksRaised(Result<(), StorageError>),
+    /// Result of [`StorageJob::Purge`]: one entry for each slot that the step reached, in order.
     Purged(Result<Vec<PurgeStep>, StorageError>),
-    /// Result of [`Job::LookForKept`]: the retention floor.
-    Kept(Result<Hlc, StorageError>),
-    /// Result of [`Job::Count`]: whether any key counts were stale.
+    /// Result of [`StorageJob::ComputeRetentionFloor`]: the retention floor.
+    RetentionFloor(Result<Hlc, StorageError>),
+    /// Result of [`StorageJob::Count`]: whether any key counts were stale.
     Counted(Result<bool, StorageError>),
-    /// Result of [`Job::Mend`]: the slots that may have lost rows.
-    Mended(Result<SlotSet, StorageError>),
-    /// Result of [`Job::Compact`].
+    /// Result of [`StorageJob::Salvage`]: the slots that may have lost rows.
+    Salvaged(Result<SlotSet, StorageError>),
+    /// Result of [`StorageJob::Compact`].
     Compacted(Result<(), StorageError>),
     /// Result of a job that needs no follow-up, with its description for the log.
     Other(&'static str, Result<(), StorageError>),
 }
 
-impl Job {
+impl StorageJob {
     /// Runs the job. May block on disk I/O.
-    pub fn run(self, store: &Store) -> Done {
+    pub fn run(self, store: &Store) -> JobResult {
         match self {
-            Job::Sweep(Sweep { pass, until, limit }) => Done::Swept(store.sweep(pass, until, limit)),
-            Job::Weigh(page) => Done::Weighed(store.weigh(&page)),
-            Job::ReadHints { target, after, limit } => {
-                Done::HintsRead(target, store.hints_page(target.0, after.as_ref(), limit))
+            StorageJob::Sweep(SweepRequest { pass, until, limit }) => {
+                JobResult::Swept(store.sweep(pass, until, limit))
             }
-            Job::DropHints { target, replayed } => {
-                Done::HintsDropped(target, drop_hints(store, target, &replayed))
+            StorageJob::Measure(page) => JobResult::Measured(store.measure(&page)),
+            StorageJob::ReadHints { target, after, limit } => {
+                JobResult::HintsRead(target, store.hints_page(target.0, after.as_ref(), limit))
             }
-            Job::ExpireHints { pass, before, limit } => {
-                Done::HintsExpired(store.expire_hints(pass, before, limit))
+            StorageJob::DropHints { target, replayed } => {
+                JobResult::HintsDropped(target, drop_hints(store, target, &replayed))
             }
-            Job::Repair { ticket, work } => Done::Repaired(ticket, work.run(store)),
-            Job::ReadMarks => Done::Marks(store.marked_slots()),
-            Job::ClearMarks(marks) => Done::Other("clear repair marks", store.clear_marks(&marks)),
-            Job::Forget(entries) => {
-                let forget = |entry: &Entry| store.forget(entry.key(), &entry.record).map(drop);
-                Done::Other("delete handed-off rows", entries.iter().try_for_each(forget))
+            StorageJob::ExpireHints { pass, before, limit } => {
+                JobResult::HintsExpired(store.expire_hints(pass, before, limit))
             }
-            Job::SaveVerified(bytes) => Done::VerifiedSaved(store.meta_put(META_VERIFIED, &bytes)),
-            Job::SaveVote(bytes) => Done::Voted(store.meta_put_durably(META_VOTE, &bytes)),
-            Job::RaiseHorizons(raised) => Done::HorizonsRaised(store.raise_purge_horizons(&raised)),
-            Job::Purge { slots, keys } => Done::Purged(store.purge_slots(&slots, keys)),
-            Job::LookForKept { ring, keeper, clock, forget_before } => {
+            StorageJob::Repair { work_id, work } => JobResult::Repaired(work_id, work.run(store)),
+            StorageJob::ReadMarks => JobResult::Marks(store.marked_slots()),
+            StorageJob::ClearMarks(marks) => {
+                JobResult::Other("clear repair marks", store.clear_marks(&marks))
+            }
+            StorageJob::DeleteRecords(entries) => {
+                let delete =
+                    |entry: &KeyRecord| store.delete_fallback_rows(entry.key(), &entry.record).map(drop);
+                JobResult::Other("delete handed-off rows", entries.iter().try_for_each(delete))
+            }
+            StorageJob::SaveVerified(bytes) => {
+                JobResult::VerifiedSaved(store.meta_put(META_VERIFIED, &bytes))
+            }
+            StorageJob::SaveVote(bytes) => JobResult::VoteSaved(store.meta_put_durably(META_VOTE, &bytes)),
+            StorageJob::RaiseWatermarks(raised) => {
+                JobResult::WatermarksRaised(store.raise_gc_watermarks(&raised))
+            }
+            StorageJob::Purge { slots, keys } => JobResult::Purged(store.purge_slots(&slots, keys)),
+            StorageJob::ComputeRetentionFloor { ring, holder, clock, delete_before } => {
                 // Read intents before hints: an intent that is applied in between may leave a hint.
-                let floor =
-                    |intents: Hlc| kept::floor(store, &ring, &keeper, clock.min(intents), forget_before);
-                Done::Kept(TransactionTable::oldest_logged_row(store).and_then(floor))
+                let retention_floor = |intents: Hlc| {
+                    retention::compute_floor(store, &ring, &holder, clock.min(intents), delete_before)
+                };
+                JobResult::RetentionFloor(
+                    TransactionTable::oldest_logged_row(store).and_then(retention_floor),
+                )
             }
-            Job::Count { now, keys } => Done::Counted(store.settle_counts(now, keys)),
-            Job::Mend { has_replicas } => Done::Mended(store.mend(has_replicas)),
-            Job::Compact => Done::Compacted(store.compact()),
-            Job::SaveAbsences(bytes) => {
-                Done::Other("persist member downtimes", store.meta_put(META_ABSENCES, &bytes))
+            StorageJob::Count { now, keys } => JobResult::Counted(store.recount_step(now, keys)),
+            StorageJob::Salvage { has_replicas } => JobResult::Salvaged(store.salvage(has_replicas)),
+            StorageJob::Compact => JobResult::Compacted(store.compact()),
+            StorageJob::SaveDowntimes(bytes) => {
+                JobResult::Other("persist member downtimes", store.meta_put(META_DOWNTIMES, &bytes))
             }
         }
     }
 }
 
-fn drop_hints(store: &Store, target: NodeId, replayed: &[Replayed]) -> Result<(), StorageError> {
+fn drop_hints(store: &Store, target: NodeId, replayed: &[DeliveredHint]) -> Result<(), StorageError> {
     let hints: Vec<Hint> = replayed.iter().map(|replayed| replayed.hint.clone()).collect();
     store.drop_hints(target.0, &hints)?;
-    for Replayed { hint, forget } in replayed {
-        if let Some(record) = forget {
-            store.forget(hint.key(), record)?;
+    for DeliveredHint { hint, to_delete } in replayed {
+        if let Some(record) = to_delete {
+            store.delete_fallback_rows(hint.key(), record)?;
         }
     }
     Ok(())

@@ -1,33 +1,33 @@
 //! The control plane of a node: all background tasks, driven by one state machine.
 //!
-//! Each task has its own pure core: bootstrap ([`crate::forming`]), clock synchronization ([`crate::clock`]),
+//! Each task has its own pure core: bootstrap ([`crate::bootstrap`]), clock synchronization ([`crate::clock`]),
 //! failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
 //! ([`crate::repair`]), the expiry sweeper ([`crate::sweep`]), eviction ([`crate::evict`]), and tombstone GC
-//! with member expiry ([`crate::purge`]). This module gives all of them the same view of the membership, the
+//! with member expiry ([`crate::tombstone_gc`]). This module gives all of them the same view of the membership, the
 //! peers and the time.
 //!
-//! The shell passes one [`Input`] at a time to [`Control::step`] and performs the resulting [`Effect`]s. An
-//! operation that may block on disk I/O is a [`Job`], whose result returns as an input.
+//! The shell passes one [`ControlInput`] at a time to [`Control::step`] and performs the resulting [`ControlEffect`]s. An
+//! operation that may block on disk I/O is a [`StorageJob`], whose result returns as an input.
 //! [`Control::next_deadline`] says when the next tick is due, and [`Control::status`] reports the state. The
 //! server and the simulation run the same core.
 //!
-//! To add a task, write its core in a new module, add a [`Part`], and add a function here that advances the
+//! To add a task, write its core in a new module, add a [`Task`], and add a function here that advances the
 //! core and returns its next deadline.
 
-mod agenda;
 mod api;
+mod bootstrap;
 mod clocks;
-mod deletion;
 mod eviction;
-mod forming;
+mod gc;
 mod job;
+mod maintenance;
 mod peers;
 mod replicas;
 mod ring;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod tracking;
-mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,31 +35,33 @@ use std::time::Duration;
 
 use gyre_storage::{Hlc, KeyRef, StorageError, Store};
 
-use agenda::{Agenda, Part};
-pub use api::{Effect, Here, Input, News, Options, Settings, Status};
+pub use api::{
+    ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions, ControlSettings, ControlStatus,
+};
+use bootstrap::BootstrapState;
+pub use bootstrap::SeedEvent;
 use clocks::Clocks;
-use forming::Formation;
-pub use forming::SeedNews;
-pub use job::{Done, Job};
-use job::{META_ABSENCES, META_VERIFIED};
+pub use job::{JobResult, StorageJob};
+use job::{META_DOWNTIMES, META_VERIFIED};
+use maintenance::Maintenance;
 use peers::Peer;
+use timers::{Task, Timers};
 use tracking::Tracking;
-use upkeep::Upkeep;
 
 use crate::clock::HybridClock;
-use crate::clock::agreement::Judgement;
-use crate::decide::{Decide, Voter};
+use crate::clock::agreement::ClockVerdict;
 use crate::evict::Evictor;
-use crate::gossip::{Gossip, KeptFor, PeerView, StoreState};
+use crate::gossip::{Gossip, HintTargetSet, PeerView, StoreHealth};
 use crate::hints::{Replay, ReplayConfig};
 use crate::message::Message;
 use crate::node::NodeId;
-use crate::purge::Purge;
-use crate::purge::absence::Absences;
-use crate::repair::{Repair, RepairConfig, Verified};
+use crate::paxos::{Paxos, Voter};
+use crate::repair::{Repair, RepairConfig, VerifiedTimes};
 use crate::ring::Ring;
 use crate::sweep::Sweeper;
 use crate::time::{MonoMicros, Now};
+use crate::tombstone_gc::TombstoneGc;
+use crate::tombstone_gc::member_expiry::DowntimeTracker;
 use crate::topology::Topology;
 use crate::transition::Transition;
 use crate::wire::Malformed;
@@ -67,54 +69,54 @@ use crate::wire::Malformed;
 /// The deadline of a task that runs only in response to an event.
 const NEVER: MonoMicros = MonoMicros(u64::MAX);
 /// Polling interval of tasks that wait for the clock to settle.
-const SETTLE_CHECK: Duration = Duration::from_millis(100);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The control plane of one node. See the [module](self).
 pub struct Control {
-    options: Options,
+    options: ControlOptions,
     started: MonoMicros,
     /// Only the store's in-memory state is accessed here.
     store: Arc<Store>,
     clock: Arc<HybridClock>,
-    agenda: Agenda,
+    timers: Timers,
     clocks: Clocks,
     /// `Some` until the node belongs to a cluster.
-    formation: Option<Formation>,
+    bootstrap: Option<BootstrapState>,
     /// The topology document; `None` before bootstrap.
     topology: Option<Box<Topology>>,
     /// The current and future replicas of each slot. Empty before bootstrap.
     ring: Arc<Ring>,
     /// Expired members.
-    lapsed: BTreeSet<NodeId>,
+    expired_members: BTreeSet<NodeId>,
     /// `None` before bootstrap.
     gossip: Option<Gossip>,
     /// The gossip state of the other members after the last round.
     views: Vec<PeerView>,
     peers: BTreeMap<NodeId, Peer>,
     /// The store state and the shutdown flag, as last announced to peers.
-    announced: (StoreState, bool),
+    announced: (StoreHealth, bool),
     hints: Replay,
     /// The targets for which this node holds hints, as last announced to peers.
-    kept_for: KeptFor,
+    hint_targets: HintTargetSet,
     repair: Repair,
     /// Anti-entropy results that are delayed to leave CPU time for clients, with their release times.
-    resting: Vec<(MonoMicros, Done)>,
+    throttled: Vec<(MonoMicros, JobResult)>,
     sweeper: Sweeper,
     evictor: Evictor,
     /// `None` until the cluster exists and the clock has settled.
-    purge: Option<Purge>,
+    gc: Option<TombstoneGc>,
     /// When the nodes that block tombstone GC were last logged, and which they were.
-    held_up: (MonoMicros, Vec<NodeId>),
+    gc_blockers_logged: (MonoMicros, Vec<NodeId>),
     /// The retention floor: this node holds no older data for other nodes. Zero while unknown.
-    floor: Hlc,
-    absences: Absences,
+    retention_floor: Hlc,
+    downtimes: DowntimeTracker,
     transition: Transition,
     /// This node's Paxos state, and the voter identity that it belongs to.
-    decide: Option<(Voter, Decide)>,
+    paxos: Option<(Voter, Paxos)>,
     /// Further Paxos failures are not logged until this time.
-    undecided_until: MonoMicros,
+    paxos_log_muted_until: MonoMicros,
     tracking: Tracking,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
 }
 
 impl Control {
@@ -122,134 +124,139 @@ impl Control {
     /// disk I/O.
     #[must_use]
     pub fn new(
-        mut options: Options,
+        mut options: ControlOptions,
         store: Arc<Store>,
         clock: Arc<HybridClock>,
-        here: &Here,
-        effects: &mut Vec<Effect>,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
     ) -> Control {
-        let (node, actor, now) = (options.node, options.actor.current(), here.now.mono);
+        let (node, actor, now) = (options.node, options.actor.current(), context.now.mono);
+        let verified = load_meta(&store, META_VERIFIED, |bytes| {
+            bytes.map_or(Ok(VerifiedTimes::default()), VerifiedTimes::decode)
+        });
         let verified =
-            stored(&store, META_VERIFIED, |bytes| bytes.map_or(Ok(Verified::default()), Verified::decode));
-        let verified = or_news(verified, "read the anti-entropy state, so all slots are compared again", effects);
-        let absences = stored(&store, META_ABSENCES, |bytes| Absences::new(node, bytes, now));
-        let absences = or_news(absences, "read member downtimes, so they restart from zero", effects);
+            ok_or_log(verified, "read the anti-entropy state, so all slots are compared again", effects);
+        let downtimes = load_meta(&store, META_DOWNTIMES, |bytes| DowntimeTracker::new(node, bytes, now));
+        let downtimes = ok_or_log(downtimes, "read member downtimes, so they restart from zero", effects);
         // Rows held as a fallback are deleted only after no coordinator can request another hint for them.
         let hints = ReplayConfig { settle: options.request_timeout * 2, ..ReplayConfig::new(node, actor) };
         let ring = Arc::new(Ring::empty());
-        let forming = options.forming.take();
+        let bootstrap = options.bootstrap.take();
         let mut control = Control {
             started: now,
-            agenda: Agenda::new(now),
+            timers: Timers::new(now),
             clocks: Clocks::new(clock.drift_ms_max(), now),
-            formation: None,
+            bootstrap: None,
             topology: None,
-            lapsed: BTreeSet::new(),
+            expired_members: BTreeSet::new(),
             gossip: None,
             views: Vec::new(),
             peers: BTreeMap::new(),
-            announced: (StoreState::of(&store), false),
+            announced: (StoreHealth::of(&store), false),
             hints: Replay::new(hints, Arc::clone(&ring), now),
-            kept_for: KeptFor::default(),
+            hint_targets: HintTargetSet::default(),
             repair: Repair::new(
                 RepairConfig::new(node, actor, actor),
                 Arc::clone(&ring),
                 verified.unwrap_or_default(),
                 now,
             ),
-            resting: Vec::new(),
-            sweeper: Sweeper::new(here.settings.sweep_interval, clock.drift_ms_max(), now),
+            throttled: Vec::new(),
+            sweeper: Sweeper::new(context.settings.sweep_interval, clock.drift_ms_max(), now),
             evictor: Evictor::default(),
-            purge: None,
-            held_up: (now, Vec::new()),
-            floor: Hlc::ZERO,
-            absences: absences
-                .unwrap_or_else(|| Absences::new(node, None, now).expect("an empty record cannot be malformed")),
+            gc: None,
+            gc_blockers_logged: (now, Vec::new()),
+            retention_floor: Hlc::ZERO,
+            downtimes: downtimes.unwrap_or_else(|| {
+                DowntimeTracker::new(node, None, now).expect("an empty record cannot be malformed")
+            }),
             ring,
             transition: Transition::new(now),
-            decide: None,
-            undecided_until: now,
+            paxos: None,
+            paxos_log_muted_until: now,
             tracking: Tracking::default(),
-            upkeep: Upkeep::default(),
+            maintenance: Maintenance::default(),
             options,
             store,
             clock,
         };
-        if let Some(forming) = forming {
-            control.begin_forming(here, forming, effects);
+        if let Some(bootstrap) = bootstrap {
+            control.start_bootstrap(context, bootstrap, effects);
         }
         control
     }
 
     /// Handles one input, then runs all tasks that are due.
-    pub fn step(&mut self, here: &Here, input: Input, effects: &mut Vec<Effect>) {
+    pub fn step(&mut self, context: &ControlContext, input: ControlInput, effects: &mut Vec<ControlEffect>) {
         // A clock comparison during this step may change the current time.
-        let here = &mut here.to_owned();
-        let now = here.now.mono;
+        let context = &mut context.to_owned();
+        let now = context.now.mono;
         match input {
-            Input::Tick => {}
-            Input::Seed { seed, news } => self.hear_of_seed(here, seed, news, effects),
-            Input::Linked { peer, is_linked } => self.linked(here, peer, is_linked, effects),
-            Input::Clock { peer, asked_at, reading, hlc } => {
-                self.hear_clock(here, peer, asked_at, reading, hlc, effects);
+            ControlInput::Tick => {}
+            ControlInput::Seed { seed, event } => self.on_seed_event(context, seed, event, effects),
+            ControlInput::Linked { peer, is_linked } => {
+                self.on_link_changed(context, peer, is_linked, effects);
             }
-            Input::Topology { topology, ring } => self.set_topology(here, topology, ring, effects),
-            Input::Message { from, bytes } => self.receive(here, from, &bytes, effects),
-            Input::Done { done, took } => self.done(here, done, took, effects),
-            Input::Replayed { target, hint, record } => {
-                self.hints.answered(now, target, hint, record);
-                self.agenda.soon(Part::Hints, now);
+            ControlInput::Clock { peer, sent_at, reading, hlc } => {
+                self.on_clock_reading(context, peer, sent_at, reading, hlc, effects);
             }
-            Input::Evicted { keys } => {
-                self.evictor.evicted(keys);
-                self.agenda.at(Part::Evict, now);
+            ControlInput::Topology { topology, ring } => self.set_topology(context, topology, ring, effects),
+            ControlInput::Message { from, bytes } => self.receive(context, from, &bytes, effects),
+            ControlInput::JobDone { result: done, elapsed } => self.done(context, done, elapsed, effects),
+            ControlInput::Replayed { target, hint, record } => {
+                self.hints.on_response(now, target, hint, record);
+                self.timers.schedule_soon(Task::Hints, now);
             }
-            Input::Fenced { epoch } => self.fenced(here, epoch),
-            Input::Repair => self.request_repair(here, None, effects),
-            Input::RepairEverywhere(slots) => self.request_repair(here, Some(&slots), effects),
+            ControlInput::Evicted { keys } => {
+                self.evictor.on_evicted(keys);
+                self.timers.schedule(Task::Evict, now);
+            }
+            ControlInput::Fenced { epoch } => self.fenced(context, epoch),
+            ControlInput::Repair => self.request_repair(context, None, effects),
+            ControlInput::RepairEverywhere(slots) => self.request_repair(context, Some(&slots), effects),
         }
-        self.look_at_store(here, effects);
-        self.look_at_tracking(here);
-        while let Some(part) = self.agenda.due(now) {
-            let again = match part {
-                Part::Forming => self.form(here, effects),
-                Part::Clocks => self.keep_time(here, effects),
-                Part::Gossip => self.gossip(here, effects),
-                Part::Hints => self.replay_hints(here, effects),
-                Part::Repair => self.compare(here, effects),
-                Part::Resting => self.go_on_rested(here, effects),
-                Part::Sweep => self.sweep(here, effects),
-                Part::Evict => self.evict(here, effects),
-                Part::Purge => self.purge(here, effects),
-                Part::Kept => self.look_for_kept(here, effects),
-                Part::Absences => self.watch_absences(here, effects),
-                Part::Count => Control::count_keys(here, effects),
-                Part::Mend => self.mend(here, effects),
-                Part::Reclaim => self.reclaim(here, effects),
-                Part::Ring => self.change_ring(here, effects),
-                Part::Tracking => self.ask_for_changes(here, effects),
+        self.announce_state_changes(context, effects);
+        self.start_tracking_if_needed(context);
+        while let Some(task) = self.timers.due(now) {
+            let next_run = match task {
+                Task::Bootstrap => self.run_bootstrap(context, effects),
+                Task::Clocks => self.sync_clocks(context, effects),
+                Task::Gossip => self.gossip(context, effects),
+                Task::Hints => self.replay_hints(context, effects),
+                Task::Repair => self.run_repair(context, effects),
+                Task::ThrottledRepair => self.release_throttled(context, effects),
+                Task::Sweep => self.sweep(context, effects),
+                Task::Evict => self.evict(context, effects),
+                Task::TombstoneGc => self.run_gc(context, effects),
+                Task::RetentionFloor => self.update_retention_floor(context, effects),
+                Task::MemberExpiry => self.track_downtime(context, effects),
+                Task::Count => Control::count_keys(context, effects),
+                Task::Salvage => self.salvage(context, effects),
+                Task::Reclaim => self.reclaim(context, effects),
+                Task::Ring => self.run_transition(context, effects),
+                Task::Tracking => self.poll_changes(context, effects),
             };
-            self.agenda.again(part, again, now);
+            self.timers.reschedule(task, next_run, now);
         }
     }
 
-    /// When the next [`Input::Tick`] is due, unless another input arrives first.
+    /// When the next [`ControlInput::Tick`] is due, unless another input arrives first.
     pub fn next_deadline(&self) -> MonoMicros {
-        self.agenda.next()
+        self.timers.next()
     }
 
     /// Returns a snapshot of the state. Scans every slot, so do not call it many times per second.
-    pub fn status(&self, now: Now) -> Status {
+    pub fn status(&self, now: Now) -> ControlStatus {
         let others = self.views.iter().map(|view| view.id);
-        Status {
-            awaited: self.awaited().to_string(),
-            clock: self.clocks.judgement(),
+        ControlStatus {
+            bootstrap_wait_reason: self.bootstrap_wait_reason().to_string(),
+            clock: self.clocks.verdict(),
             skews: self.clocks.skews().to_vec(),
-            away: others.filter_map(|member| Some((member, self.absences.away(member)?))).collect(),
+            downtimes: others.filter_map(|member| Some((member, self.downtimes.downtime(member)?))).collect(),
             peers: self.views.clone(),
             hints: self.hints.status(now, &self.store.hint_stats()),
             repair: self.repair.status(now.mono),
-            purge: self.purge.as_ref().map(|purge| purge.status().clone()).unwrap_or_default(),
+            gc: self.gc.as_ref().map(|gc| gc.status().clone()).unwrap_or_default(),
             sweep: self.sweeper.status(),
             eviction: self.evictor.status(),
             progress: self.transition.progress(),
@@ -258,8 +265,8 @@ impl Control {
     }
 
     /// The result of the last clock comparison.
-    pub fn clock(&self) -> Judgement {
-        self.clocks.judgement()
+    pub fn clock(&self) -> ClockVerdict {
+        self.clocks.verdict()
     }
 
     /// The state of the ring transition.
@@ -269,124 +276,151 @@ impl Control {
     }
 
     /// The persisted verified times: when each slot was last known to be in sync with each other replica.
-    pub fn verified(&self) -> &Verified {
+    pub fn verified(&self) -> &VerifiedTimes {
         self.repair.verified()
     }
 
     fn set_topology(
         &mut self,
-        here: &mut Here,
+        context: &mut ControlContext,
         topology: Box<Topology>,
         ring: Arc<Ring>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ControlEffect>,
     ) {
-        self.lapsed = topology.lapsed();
+        self.expired_members = topology.expired_members();
         self.ring = Arc::clone(&ring);
         self.hints.set_ring(Arc::clone(&ring));
-        self.with_repair(here, effects, |repair, now, _, wanted| repair.set_ring(now, ring, wanted));
-        self.repair.set_lapsed(self.lapsed.clone());
+        self.with_repair(context, effects, |repair, now, _, core_effects| {
+            repair.set_ring(now, ring, core_effects);
+        });
+        self.repair.set_expired_members(self.expired_members.clone());
         self.topology = Some(topology);
-        self.formation = None;
+        self.bootstrap = None;
         self.enter_epoch(effects);
-        self.agenda.soon(Part::Ring, here.now.mono);
+        self.timers.schedule_soon(Task::Ring, context.now.mono);
         // The set of nodes that vote on the time has changed.
-        self.compare_clocks(here, effects);
-        self.gossip_by_topology(here);
+        self.compare_clocks(context, effects);
+        self.update_gossip_members(context);
         let members = self.ring.members().to_vec();
-        members.into_iter().for_each(|member| self.peer_changed(here, member, effects));
+        members.into_iter().for_each(|member| self.peer_changed(context, member, effects));
     }
 
-    fn receive(&mut self, here: &Here, from: NodeId, bytes: &[u8], effects: &mut Vec<Effect>) {
+    fn receive(
+        &mut self,
+        context: &ControlContext,
+        from: NodeId,
+        bytes: &[u8],
+        effects: &mut Vec<ControlEffect>,
+    ) {
         if let Some(gossip) = &mut self.gossip {
-            gossip.heard_from(from, here.now.mono);
+            gossip.record_contact(from, context.now.mono);
         }
-        let (what, taken) = match Message::decode(bytes) {
-            Ok(Message::Forming { bytes }) => {
-                ("bootstrap", self.hear_forming(here, from, bytes, effects))
+        let (protocol, result) = match Message::decode(bytes) {
+            Ok(Message::Bootstrap { bytes }) => {
+                ("bootstrap", self.on_bootstrap_message(context, from, bytes, effects))
             }
-            Ok(Message::Gossip { bytes }) => ("gossip", self.hear_gossip(here, from, bytes, effects)),
-            Ok(Message::Exchange { bytes }) => ("anti-entropy", self.hear_repair(here, from, bytes, effects)),
-            Ok(Message::Purge { bytes }) => ("tombstone GC", self.hear_purge(here, from, bytes)),
-            Ok(Message::Used { bytes }) => ("eviction", self.hear_uses(bytes)),
-            Ok(Message::Decide { bytes }) => ("Paxos", self.hear_decide(here, from, bytes, effects)),
-            Ok(Message::AskChanges { asked_at, process, from: since }) => {
-                return self.answer_changes(from, (asked_at, process, since), effects);
+            Ok(Message::Gossip { bytes }) => {
+                ("gossip", self.on_gossip_message(context, from, bytes, effects))
             }
-            Ok(Message::Changes { asked_at, process, changes }) => {
-                return self.hear_changes(here, from, (asked_at, process, changes), effects);
+            Ok(Message::AntiEntropy { bytes }) => {
+                ("anti-entropy", self.on_repair_message(context, from, bytes, effects))
+            }
+            Ok(Message::TombstoneGc { bytes }) => ("tombstone GC", self.on_gc_message(context, from, bytes)),
+            Ok(Message::KeyUsage { bytes }) => ("eviction", self.on_access_counts(bytes)),
+            Ok(Message::RingPaxos { bytes }) => {
+                ("Paxos", self.on_paxos_message(context, from, bytes, effects))
+            }
+            Ok(Message::ChangesRequest { requested_at: sent_at, process, from: since }) => {
+                return self.on_changes_request(from, (sent_at, process, since), effects);
+            }
+            Ok(Message::Changes { requested_at: sent_at, process, changes }) => {
+                return self.on_changes_response(context, from, (sent_at, process, changes), effects);
             }
             _ => return,
         };
-        if taken.is_err() {
-            effects.push(Effect::News(News::Refused { peer: from, what }));
+        if result.is_err() {
+            effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
+                peer: from,
+                description: protocol,
+            }));
         }
     }
 
-    fn done(&mut self, here: &Here, done: Done, took: Duration, effects: &mut Vec<Effect>) {
+    fn done(
+        &mut self,
+        context: &ControlContext,
+        done: JobResult,
+        elapsed: Duration,
+        effects: &mut Vec<ControlEffect>,
+    ) {
         match done {
-            Done::Swept(result) => {
-                let mut step = or_news(result, "sweep expired keys", effects);
+            JobResult::Swept(result) => {
+                let mut step = ok_or_log(result, "sweep expired keys", effects);
                 let expired = step.as_mut().map(|step| std::mem::take(&mut step.expired)).unwrap_or_default();
-                let leads = |key: KeyRef<'_>| self.first_up(key.slot()) == Some(self.options.node);
-                let closed = expired.into_iter().filter(|(db, key)| leads(KeyRef::new(*db, key)));
-                effects.extend(closed.map(|(db, key)| Effect::Close { db, key }));
-                self.sweeper.swept(here.now.mono, took, step);
-                self.agenda.at(Part::Sweep, here.now.mono);
+                let is_primary = |key: KeyRef<'_>| self.primary_of(key.slot()) == Some(self.options.node);
+                let to_delete = expired.into_iter().filter(|(db, key)| is_primary(KeyRef::new(*db, key)));
+                effects.extend(to_delete.map(|(db, key)| ControlEffect::DeleteExpired { db, key }));
+                self.sweeper.on_step_done(context.now.mono, elapsed, step);
+                self.timers.schedule(Task::Sweep, context.now.mono);
             }
-            Done::HintsRead(..) | Done::HintsDropped(..) | Done::HintsExpired(..) => {
-                self.hints_done(here, done, effects);
+            JobResult::HintsRead(..) | JobResult::HintsDropped(..) | JobResult::HintsExpired(..) => {
+                self.on_hint_job_done(context, done, effects);
             }
-            Done::Repaired(..) | Done::Marks(..) | Done::VerifiedSaved(..) => {
-                self.repair_done(here, done, took, effects);
+            JobResult::Repaired(..) | JobResult::Marks(..) | JobResult::VerifiedSaved(..) => {
+                self.on_repair_job_done(context, done, elapsed, effects);
             }
-            Done::HorizonsRaised(..) | Done::Purged(..) | Done::Kept(..) => {
-                self.purge_done(here, done, took, effects);
+            JobResult::WatermarksRaised(..) | JobResult::Purged(..) | JobResult::RetentionFloor(..) => {
+                self.on_gc_job_done(context, done, elapsed, effects);
             }
-            Done::Weighed(page) => self.weighed(here, page, effects),
-            Done::Counted(are_more) => self.keys_counted(here, are_more, took, effects),
-            Done::Mended(lost) => self.mended(here, lost, effects),
-            Done::Voted(result) => {
-                let is_durable = or_news(result, "persist this node's Paxos vote", effects).is_some();
-                self.voted(here, is_durable, effects);
+            JobResult::Measured(page) => self.on_measured(context, page, effects),
+            JobResult::Counted(has_more) => self.on_keys_counted(context, has_more, elapsed, effects),
+            JobResult::Salvaged(lost) => self.on_salvaged(context, lost, effects),
+            JobResult::VoteSaved(result) => {
+                let is_durable = ok_or_log(result, "persist this node's Paxos vote", effects).is_some();
+                self.on_vote_saved(context, is_durable, effects);
             }
-            Done::Compacted(result) => self.reclaimed(here, result, took, effects),
-            Done::Other(what, result) => {
-                or_news(result, what, effects);
+            JobResult::Compacted(result) => self.on_compacted(context, result, elapsed, effects),
+            JobResult::Other(description, result) => {
+                ok_or_log(result, description, effects);
             }
         }
     }
 
     /// Advances the expiry sweeper.
-    fn sweep(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        let now = here.now.mono;
-        self.sweeper.set_interval(here.settings.sweep_interval);
-        if !self.clock.is_settled() {
+    fn sweep(&mut self, context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
+        let now = context.now.mono;
+        self.sweeper.set_interval(context.settings.sweep_interval);
+        if !self.clock.is_trusted() {
             // Expiry depends on the time, so wait for the clock to settle.
-            return now + SETTLE_CHECK;
+            return now + CLOCK_POLL_INTERVAL;
         }
-        let sweep = self.sweeper.step(here.now);
-        effects.extend(sweep.map(|sweep| Effect::Job(Job::Sweep(sweep))));
+        let sweep = self.sweeper.step(context.now);
+        effects.extend(sweep.map(|sweep| ControlEffect::Job(StorageJob::Sweep(sweep))));
         now + self.sweeper.wait(now)
     }
 }
 
 /// Reads the metadata record `name` and decodes it. `decode` receives `None` if the record does not exist.
-fn stored<T>(
+fn load_meta<T>(
     store: &Store,
     name: &str,
     decode: impl FnOnce(Option<&[u8]>) -> Result<T, Malformed>,
 ) -> Result<T, StorageError> {
     let bytes = store.meta_get(name)?;
-    decode(bytes.as_deref()).map_err(|error| StorageError::Damaged { what: error.to_string() })
+    decode(bytes.as_deref()).map_err(|error| StorageError::Corrupt { detail: error.to_string() })
 }
 
 /// Returns the value of `result`, or logs that the operation named by `description` failed.
-fn or_news<T>(result: Result<T, StorageError>, what: &'static str, effects: &mut Vec<Effect>) -> Option<T> {
-    result.map_err(|error| effects.push(Effect::News(News::Failed { what, error }))).ok()
+fn ok_or_log<T>(
+    result: Result<T, StorageError>,
+    description: &'static str,
+    effects: &mut Vec<ControlEffect>,
+) -> Option<T> {
+    result.map_err(|error| effects.push(ControlEffect::Log(ControlEvent::Failed { description, error }))).ok()
 }
 
-fn send(to: NodeId, message: &Message<'_>) -> Effect {
+fn send(to: NodeId, message: &Message<'_>) -> ControlEffect {
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
-    Effect::Send { to, bytes }
+    ControlEffect::Send { to, bytes }
 }

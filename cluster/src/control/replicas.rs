@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use gyre_storage::{HintStats, Hlc, SlotSet};
 
-use super::agenda::Part;
-use super::{Control, Done, Effect, Here, Job, NEVER, News, or_news, send};
-use crate::gossip::KeptFor;
+use super::timers::Task;
+use super::{
+    Control, ControlContext, ControlEffect, ControlEvent, JobResult, NEVER, StorageJob, ok_or_log, send,
+};
+use crate::gossip::HintTargetSet;
 use crate::hints;
 use crate::message::Message;
 use crate::node::NodeId;
@@ -14,173 +16,212 @@ use crate::repair::{self, Repair};
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// If an anti-entropy step takes at least `REST_AFTER`, its result is delayed by this multiple of its
+/// If an anti-entropy step takes at least `THROTTLE_THRESHOLD`, its result is delayed by this multiple of its
 /// duration, so that large sessions leave CPU time for clients. Rehashing the keys written since the last
 /// session is the only step that can be slow, and [`Repair`] cannot rate-limit it.
-const REST_TIMES: u32 = 4;
-const REST_AFTER: Duration = Duration::from_millis(2);
+const THROTTLE_FACTOR: u32 = 4;
+const THROTTLE_THRESHOLD: Duration = Duration::from_millis(2);
 /// Hints block tombstone GC, so the hint window is capped at the grace period divided by this.
-const WINDOW_PARTS: u32 = 2;
+const HINT_WINDOW_DIVISOR: u32 = 2;
 
 impl Control {
     /// Advances hint replay.
-    pub(super) fn replay_hints(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        let settings = &here.settings;
-        let window = settings.hint_window.min(settings.grace / WINDOW_PARTS);
+    pub(super) fn replay_hints(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let settings = &context.settings;
+        let window = settings.hint_window.min(settings.grace / HINT_WINDOW_DIVISOR);
         self.hints.set_limits(settings.hint_rate, window);
-        let mut wanted = Vec::new();
+        let mut core_effects = Vec::new();
         let stats = self.store.hint_stats();
-        self.tell_kept(here, &stats, effects);
-        self.hints.step(here.now, &stats, &mut wanted);
-        for effect in wanted {
+        self.announce_hint_targets(context, &stats, effects);
+        self.hints.step(context.now, &stats, &mut core_effects);
+        for effect in core_effects {
             effects.push(match effect {
-                hints::Effect::ReadPage { target, after, limit } => {
-                    Effect::Job(Job::ReadHints { target, after, limit })
+                hints::ReplayEffect::ReadPage { target, after, limit } => {
+                    ControlEffect::Job(StorageJob::ReadHints { target, after, limit })
                 }
-                hints::Effect::Replay { target, hint } => Effect::Replay { target, hint },
-                hints::Effect::Drop { target, replayed } => Effect::Job(Job::DropHints { target, replayed }),
-                hints::Effect::Expire { pass, before, limit } => {
-                    Effect::Job(Job::ExpireHints { pass, before, limit })
+                hints::ReplayEffect::Replay { target, hint } => ControlEffect::Replay { target, hint },
+                hints::ReplayEffect::Drop { target, replayed } => {
+                    ControlEffect::Job(StorageJob::DropHints { target, replayed })
                 }
-                hints::Effect::Open { target } => {
+                hints::ReplayEffect::Expire { pass, before, limit } => {
+                    ControlEffect::Job(StorageJob::ExpireHints { pass, before, limit })
+                }
+                hints::ReplayEffect::Open { target } => {
                     self.store.close_hints(target.0, false);
                     continue;
                 }
-                hints::Effect::Close { target } => {
+                hints::ReplayEffect::Close { target } => {
                     self.store.close_hints(target.0, true);
-                    Effect::News(News::HintsClosed(target))
+                    ControlEffect::Log(ControlEvent::HintsClosed(target))
                 }
             });
         }
-        here.now.mono + self.hints.wait()
+        context.now.mono + self.hints.wait()
     }
 
     /// Notifies the coordinators and peers immediately when the set of hint targets changes, because reads
     /// depend on it.
-    fn tell_kept(&mut self, here: &Here, stats: &[HintStats], effects: &mut Vec<Effect>) {
-        let kept_for = KeptFor::of(stats.iter().map(|stats| NodeId(stats.target)));
-        if kept_for != self.kept_for {
-            self.kept_for.clone_from(&kept_for);
-            effects.push(Effect::Kept { keeper: self.options.node, kept_for });
-            self.announce(here, effects);
+    fn announce_hint_targets(
+        &mut self,
+        context: &ControlContext,
+        stats: &[HintStats],
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let hint_targets = HintTargetSet::new(stats.iter().map(|stats| NodeId(stats.target)));
+        if hint_targets != self.hint_targets {
+            self.hint_targets.clone_from(&hint_targets);
+            effects.push(ControlEffect::HintTargets { holder: self.options.node, hint_targets });
+            self.announce(context, effects);
         }
     }
 
     /// Handles a completed hint job.
-    pub(super) fn hints_done(&mut self, here: &Here, done: Done, effects: &mut Vec<Effect>) {
-        let now = here.now.mono;
+    pub(super) fn on_hint_job_done(
+        &mut self,
+        context: &ControlContext,
+        done: JobResult,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let now = context.now.mono;
         match done {
-            Done::HintsRead(target, hints) => {
-                self.hints.page(now, target, or_news(hints, "read hints", effects));
+            JobResult::HintsRead(target, hints) => {
+                self.hints.on_page(now, target, ok_or_log(hints, "read hints", effects));
             }
-            Done::HintsDropped(target, result) => {
-                or_news(result, "remove hints", effects);
-                self.hints.dropped(target);
+            JobResult::HintsDropped(target, result) => {
+                ok_or_log(result, "remove hints", effects);
+                self.hints.on_dropped(target);
             }
-            Done::HintsExpired(pass) => {
-                let pass = or_news(pass, "remove expired hints", effects);
-                self.hints.expired(now, pass.flatten());
+            JobResult::HintsExpired(pass) => {
+                let pass = ok_or_log(pass, "remove expired hints", effects);
+                self.hints.on_expiry_step(now, pass.flatten());
             }
             _ => {}
         }
-        self.agenda.soon(Part::Hints, now);
+        self.timers.schedule_soon(Task::Hints, now);
     }
 
     /// Advances anti-entropy.
-    pub(super) fn compare(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        let settings = here.settings;
+    pub(super) fn run_repair(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let settings = context.settings;
         let is_changing = self.topology.as_ref().is_some_and(|topology| topology.plan.change.is_some());
-        let rate = if is_changing { settings.fill_rate } else { settings.repair_rate };
-        self.with_repair(here, effects, |repair, now, clock, wanted| {
+        let rate = if is_changing { settings.streaming_rate } else { settings.repair_rate };
+        self.with_repair(context, effects, |repair, now, clock, core_effects| {
             repair.set_limits(now, settings.repair_interval, rate);
-            repair.step(now, clock, wanted);
+            repair.step(now, clock, core_effects);
         });
-        here.now.mono + self.repair.wait()
+        context.now.mono + self.repair.wait()
     }
 
     /// Handles an operator's repair request: for `slots` on all of their replicas or, if `None`, for all of
     /// this node's slots.
-    pub(super) fn request_repair(&mut self, here: &Here, slots: Option<&SlotSet>, effects: &mut Vec<Effect>) {
-        self.with_repair(here, effects, |repair, _, _, wanted| match slots {
-            Some(slots) => repair.request_everywhere(slots, wanted),
+    pub(super) fn request_repair(
+        &mut self,
+        context: &ControlContext,
+        slots: Option<&SlotSet>,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        self.with_repair(context, effects, |repair, _, _, core_effects| match slots {
+            Some(slots) => repair.request_everywhere(slots, core_effects),
             None => repair.request(&SlotSet::all()),
         });
-        self.agenda.at(Part::Repair, here.now.mono);
+        self.timers.schedule(Task::Repair, context.now.mono);
     }
 
     /// Handles an anti-entropy message.
-    pub(super) fn hear_repair(
+    pub(super) fn on_repair_message(
         &mut self,
-        here: &Here,
+        context: &ControlContext,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
-        self.with_repair(here, effects, |repair, now, clock, wanted| {
-            repair.receive(now, clock, from, bytes, wanted)
+        self.with_repair(context, effects, |repair, now, clock, core_effects| {
+            repair.receive(now, clock, from, bytes, core_effects)
         })
     }
 
     /// Handles a completed anti-entropy job.
-    pub(super) fn repair_done(&mut self, here: &Here, done: Done, took: Duration, effects: &mut Vec<Effect>) {
-        let now = here.now.mono;
-        if matches!(done, Done::Repaired(..)) && took >= REST_AFTER {
-            let until = now + took * REST_TIMES;
-            self.resting.push((until, done));
-            return self.agenda.at(Part::Resting, until);
+    pub(super) fn on_repair_job_done(
+        &mut self,
+        context: &ControlContext,
+        done: JobResult,
+        elapsed: Duration,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let now = context.now.mono;
+        if matches!(done, JobResult::Repaired(..)) && elapsed >= THROTTLE_THRESHOLD {
+            let until = now + elapsed * THROTTLE_FACTOR;
+            self.throttled.push((until, done));
+            return self.timers.schedule(Task::ThrottledRepair, until);
         }
         match done {
-            Done::Repaired(ticket, answer) => {
-                let answer = or_news(answer, "run an anti-entropy step", effects);
-                self.with_repair(here, effects, |repair, now, clock, wanted| {
-                    repair.worked(now, clock, ticket, answer, wanted);
+            JobResult::Repaired(work_id, output) => {
+                let output = ok_or_log(output, "run an anti-entropy step", effects);
+                self.with_repair(context, effects, |repair, now, clock, core_effects| {
+                    repair.on_work_done(now, clock, work_id, output, core_effects);
                 });
             }
-            Done::Marks(marks) => {
-                let marks = or_news(marks, "read repair marks", effects);
-                self.with_repair(here, effects, |repair, now, clock, wanted| {
-                    repair.marked(now, clock, marks, wanted);
+            JobResult::Marks(marks) => {
+                let marks = ok_or_log(marks, "read repair marks", effects);
+                self.with_repair(context, effects, |repair, now, clock, core_effects| {
+                    repair.on_marks_read(now, clock, marks, core_effects);
                 });
             }
-            Done::VerifiedSaved(result) => {
-                self.repair.saved(or_news(result, "persist the anti-entropy state", effects).is_some());
+            JobResult::VerifiedSaved(result) => {
+                self.repair.on_saved(ok_or_log(result, "persist the anti-entropy state", effects).is_some());
             }
             _ => {}
         }
-        self.agenda.soon(Part::Repair, now);
+        self.timers.schedule_soon(Task::Repair, now);
     }
 
     /// Processes the delayed results that are now due.
-    pub(super) fn go_on_rested(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        let now = here.now.mono;
-        let (due, resting) =
-            std::mem::take(&mut self.resting).into_iter().partition(|(until, _)| *until <= now);
-        self.resting = resting;
-        let due: Vec<(MonoMicros, Done)> = due;
-        due.into_iter().for_each(|(_, done)| self.repair_done(here, done, Duration::ZERO, effects));
-        self.resting.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
+    pub(super) fn release_throttled(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let now = context.now.mono;
+        let (due, throttled) =
+            std::mem::take(&mut self.throttled).into_iter().partition(|(until, _)| *until <= now);
+        self.throttled = throttled;
+        let due: Vec<(MonoMicros, JobResult)> = due;
+        due.into_iter().for_each(|(_, done)| self.on_repair_job_done(context, done, Duration::ZERO, effects));
+        self.throttled.iter().map(|(until, _)| *until).min().unwrap_or(NEVER)
     }
 
     /// Calls the anti-entropy core with the monotonic time and the hybrid logical clock, and translates its
     /// effects.
     pub(super) fn with_repair<R>(
         &mut self,
-        here: &Here,
-        effects: &mut Vec<Effect>,
-        call: impl FnOnce(&mut Repair, MonoMicros, Hlc, &mut Vec<repair::Effect>) -> R,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+        call: impl FnOnce(&mut Repair, MonoMicros, Hlc, &mut Vec<repair::RepairEffect>) -> R,
     ) -> R {
-        let mut wanted = Vec::new();
-        let clock = self.clock.mark(here.now.wall);
-        let result = call(&mut self.repair, here.now.mono, clock, &mut wanted);
-        effects.extend(wanted.into_iter().map(|effect| match effect {
-            repair::Effect::Send { to, bytes } => send(to, &Message::Exchange { bytes: &bytes }),
-            repair::Effect::Work { ticket, work } => Effect::Job(Job::Repair { ticket, work }),
-            repair::Effect::ReadMarks => Effect::Job(Job::ReadMarks),
-            repair::Effect::ClearMarks(marks) => Effect::Job(Job::ClearMarks(marks)),
-            repair::Effect::Forget(entries) => Effect::Job(Job::Forget(entries)),
-            repair::Effect::Save(bytes) => Effect::Job(Job::SaveVerified(bytes)),
-            repair::Effect::Ended { peer, moved, trouble } => {
-                Effect::News(News::Exchanged { peer, moved, trouble })
+        let mut core_effects = Vec::new();
+        let clock = self.clock.mark(context.now.wall);
+        let result = call(&mut self.repair, context.now.mono, clock, &mut core_effects);
+        effects.extend(core_effects.into_iter().map(|effect| match effect {
+            repair::RepairEffect::Send { to, bytes } => send(to, &Message::AntiEntropy { bytes: &bytes }),
+            repair::RepairEffect::Work { work_id, work } => {
+                ControlEffect::Job(StorageJob::Repair { work_id, work })
+            }
+            repair::RepairEffect::ReadMarks => ControlEffect::Job(StorageJob::ReadMarks),
+            repair::RepairEffect::ClearMarks(marks) => ControlEffect::Job(StorageJob::ClearMarks(marks)),
+            repair::RepairEffect::DeleteRecords(entries) => {
+                ControlEffect::Job(StorageJob::DeleteRecords(entries))
+            }
+            repair::RepairEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveVerified(bytes)),
+            repair::RepairEffect::SessionEnded { peer, stats, error } => {
+                ControlEffect::Log(ControlEvent::RepairSessionEnded { peer, stats, error })
             }
         }));
         result

@@ -1,171 +1,191 @@
-//! Ring transitions: drives [`Transition`], and has the owners agree on each step by [Paxos](crate::decide).
+//! Ring transitions: drives [`Transition`](crate::transition::Transition), and has the owners agree on each step by [Paxos](crate::paxos).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::agenda::Part;
 use super::job::META_VOTE;
-use super::{Control, Effect, Here, Job, NEVER, News, or_news, send, stored};
-use crate::decide::{self, Decide, DecideMessage, Voter};
+use super::timers::Task;
+use super::{
+    Control, ControlContext, ControlEffect, ControlEvent, NEVER, StorageJob, load_meta, ok_or_log, send,
+};
 use crate::message::Message;
 use crate::node::NodeId;
+use crate::paxos::{self, Paxos, PaxosMessage, Voter};
 use crate::time::MonoMicros;
 use crate::topology::{Plan, Topology};
-use crate::transition::{self, Around, Known};
+use crate::transition::{self, MemberView, TransitionContext};
 use crate::wire::Malformed;
 
 /// Interval between checks of whether the ring has its desired layout.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a proposal, after which another node may propose.
-const PROPOSAL_TIME_MAX: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between log messages about failed proposals.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Control {
     /// Advances the ring transition.
-    pub(super) fn change_ring(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        let (now, clock) = (here.now.mono, self.clock.mark(here.now.wall));
-        let others = self.known();
+    pub(super) fn run_transition(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let (now, clock) = (context.now.mono, self.clock.mark(context.now.wall));
+        let others = self.member_views();
         let Some(topology) = &self.topology else { return NEVER };
-        let wanted = self.transition.step(&Around {
+        let core_effects = self.transition.step(&TransitionContext {
             now,
             clock,
             node: self.options.node,
             topology,
-            keepers: &self.ring,
+            joint_ring: &self.ring,
             verified: self.repair.verified(),
-            received: self.repair.received(),
+            bytes_received: self.repair.bytes_received(),
             hints: self.store.hint_stats().iter().map(|stats| stats.keys).sum(),
-            replace_after: here.settings.replace_after,
+            replace_after: context.settings.replace_after,
             others: &others,
         });
-        for effect in wanted {
+        for effect in core_effects {
             match effect {
-                transition::Effect::Fence { epoch, is_forced } => {
-                    effects.push(Effect::Fence { epoch, is_forced });
+                transition::TransitionEffect::Fence { epoch, is_forced } => {
+                    effects.push(ControlEffect::Fence { epoch, is_forced });
                 }
-                transition::Effect::Compare(slots) => {
-                    self.with_repair(here, effects, |repair, _, _, _| repair.request(&slots));
+                transition::TransitionEffect::Repair(slots) => {
+                    self.with_repair(context, effects, |repair, _, _, _| repair.request(&slots));
                 }
-                transition::Effect::Propose(plan) => {
-                    self.with_decide(here, effects, |decide, _, wanted| {
-                        if decide.standing().is_none() {
+                transition::TransitionEffect::Propose(plan) => {
+                    self.with_paxos(context, effects, |paxos, _, core_effects| {
+                        if paxos.status().is_none() {
                             // A plan that is too long to propose would not fit in a message either.
-                            let _ = decide.propose(clock, now + PROPOSAL_TIME_MAX, plan.encode(), wanted);
+                            let _ = paxos.propose(clock, now + PROPOSAL_TIMEOUT, plan.encode(), core_effects);
                         }
                     });
                 }
             }
         }
-        self.with_decide(here, effects, |decide, _, wanted| decide.tick(now, wanted));
-        now + LOOK_EVERY
+        self.with_paxos(context, effects, |paxos, _, core_effects| paxos.tick(now, core_effects));
+        now + CHECK_INTERVAL
     }
 
     /// Records that every coordinator now rejects requests from epochs before `epoch`.
-    pub(super) fn fenced(&mut self, here: &Here, epoch: u64) {
-        self.transition.fenced(epoch, self.clock.mark(here.now.wall));
-        self.agenda.soon(Part::Ring, here.now.mono);
+    pub(super) fn fenced(&mut self, context: &ControlContext, epoch: u64) {
+        self.transition.fenced(epoch, self.clock.mark(context.now.wall));
+        self.timers.schedule_soon(Task::Ring, context.now.mono);
     }
 
     /// Enters the Paxos instance that chooses the successor of the current plan.
-    pub(super) fn enter_epoch(&mut self, effects: &mut Vec<Effect>) {
+    pub(super) fn enter_epoch(&mut self, effects: &mut Vec<ControlEffect>) {
         let Some(topology) = &self.topology else { return };
         let (node, plan) = (self.options.node, &topology.plan);
-        let disk = topology.members.get(&node).map_or(0, |member| member.disk);
+        let disk_id = topology.members.get(&node).map_or(0, |member| member.disk_id);
         let (epoch, voters) = (plan.epoch + 1, plan.voters().into_iter().collect());
-        match &mut self.decide {
-            Some((me, decide)) if me.disk == disk => decide.enter(epoch, voters),
+        match &mut self.paxos {
+            Some((me, paxos)) if me.disk_id == disk_id => paxos.enter_epoch(epoch, voters),
             _ => {
-                let me = Voter { node, disk };
-                let decide = stored(&self.store, META_VOTE, |saved| Decide::start(me, epoch, voters, saved));
+                let me = Voter { node, disk_id };
+                let paxos = load_meta(&self.store, META_VOTE, |saved| Paxos::start(me, epoch, voters, saved));
                 // A node that cannot read its persisted vote must not take part in Paxos.
-                let decide = or_news(decide, "read this node's Paxos vote", effects);
-                self.decide = decide.map(|decide| (me, decide));
+                let paxos = ok_or_log(paxos, "read this node's Paxos vote", effects);
+                self.paxos = paxos.map(|paxos| (me, paxos));
             }
         }
     }
 
     /// Handles a Paxos message.
-    pub(super) fn hear_decide(
+    pub(super) fn on_paxos_message(
         &mut self,
-        here: &Here,
+        context: &ControlContext,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ControlEffect>,
     ) -> Result<(), Malformed> {
-        let message = DecideMessage::decode(bytes)?;
-        let others = self.known();
-        self.with_decide(here, effects, |decide, topology, wanted| {
-            decide.receive(from, message, &|value| judge(value, topology, &others), wanted);
+        let message = PaxosMessage::decode(bytes)?;
+        let others = self.member_views();
+        self.with_paxos(context, effects, |paxos, topology, core_effects| {
+            paxos.receive(from, message, &|value| validate_plan(value, topology, &others), core_effects);
         });
         Ok(())
     }
 
     /// Handles the result of persisting this node's vote.
-    pub(super) fn voted(&mut self, here: &Here, is_durable: bool, effects: &mut Vec<Effect>) {
-        self.with_decide(here, effects, |decide, _, wanted| decide.saved(is_durable, wanted));
+    pub(super) fn on_vote_saved(
+        &mut self,
+        context: &ControlContext,
+        is_durable: bool,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        self.with_paxos(context, effects, |paxos, _, core_effects| paxos.saved(is_durable, core_effects));
     }
 
-    fn with_decide(
+    fn with_paxos(
         &mut self,
-        here: &Here,
-        effects: &mut Vec<Effect>,
-        call: impl FnOnce(&mut Decide, &Topology, &mut Vec<decide::Effect>),
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+        call: impl FnOnce(&mut Paxos, &Topology, &mut Vec<paxos::PaxosEffect>),
     ) {
-        let (Some((_, decide)), Some(topology)) = (&mut self.decide, &self.topology) else { return };
-        let mut wanted = Vec::new();
-        call(decide, topology, &mut wanted);
-        for effect in wanted {
+        let (Some((_, paxos)), Some(topology)) = (&mut self.paxos, &self.topology) else { return };
+        let mut core_effects = Vec::new();
+        call(paxos, topology, &mut core_effects);
+        for effect in core_effects {
             match effect {
-                decide::Effect::Save(document) => effects.push(Effect::Job(Job::SaveVote(document))),
-                decide::Effect::Send { to, message } => {
+                paxos::PaxosEffect::Save(record) => {
+                    effects.push(ControlEffect::Job(StorageJob::SaveVote(record)));
+                }
+                paxos::PaxosEffect::Send { to, message } => {
                     let mut bytes = Vec::new();
                     message.encode(&mut bytes);
-                    effects.push(send(to, &Message::Decide { bytes: &bytes }));
+                    effects.push(send(to, &Message::RingPaxos { bytes: &bytes }));
                 }
-                decide::Effect::Tell(node) => {
+                paxos::PaxosEffect::SendTopology(node) => {
                     effects.push(send(node, &Message::Topology { bytes: &topology.encode() }));
                 }
-                decide::Effect::Decided { value, .. } => match Plan::decode(&value) {
-                    Ok(plan) => effects.push(Effect::Decided(Box::new(plan))),
+                paxos::PaxosEffect::Decided { value, .. } => match Plan::decode(&value) {
+                    Ok(plan) => effects.push(ControlEffect::Decided(Box::new(plan))),
                     // Not expected: acceptors reject a plan that does not decode.
                     Err(_) => {
                         let peer = self.options.node;
-                        effects.push(Effect::News(News::Refused { peer, what: "ring plan" }));
+                        effects.push(ControlEffect::Log(ControlEvent::MalformedMessage {
+                            peer,
+                            description: "ring plan",
+                        }));
                     }
                 },
-                decide::Effect::Failed(standing) if here.now.mono >= self.undecided_until => {
-                    self.undecided_until = here.now.mono + SAY_EVERY;
-                    effects.push(Effect::News(News::Undecided(standing)));
+                paxos::PaxosEffect::Failed(status) if context.now.mono >= self.paxos_log_muted_until => {
+                    self.paxos_log_muted_until = context.now.mono + LOG_INTERVAL;
+                    effects.push(ControlEffect::Log(ControlEvent::PaxosFailed(status)));
                 }
-                decide::Effect::Failed(_) => {}
+                paxos::PaxosEffect::Failed(_) => {}
             }
         }
     }
 
     /// The observed state of the other members.
-    fn known(&self) -> BTreeMap<NodeId, Known> {
-        let members = self.topology.iter().flat_map(|topology| topology.present());
+    fn member_views(&self) -> BTreeMap<NodeId, MemberView> {
+        let members = self.topology.iter().flat_map(|topology| topology.current_members());
         let others = members.map(|member| member.id).filter(|&id| id != self.options.node);
-        let known = |id| {
-            let about = self.view(id).and_then(|view| view.about.as_ref());
-            let progress = about.map(|about| about.progress).unwrap_or_default();
-            let away = self.absences.away(id).unwrap_or_default();
-            Known { is_up: self.is_seen(id), away, progress }
+        let view_of = |id| {
+            let node_state = self.view(id).and_then(|view| view.node_state.as_ref());
+            let progress = node_state.map(|node_state| node_state.progress).unwrap_or_default();
+            let downtime = self.downtimes.downtime(id).unwrap_or_default();
+            MemberView { is_up: self.is_alive(id), downtime, progress }
         };
-        others.map(|id| (id, known(id))).collect()
+        others.map(|id| (id, view_of(id))).collect()
     }
 }
 
 /// Validates a proposed plan against this node's view. The error is the reason for rejecting it.
-fn judge(value: &[u8], topology: &Topology, others: &BTreeMap<NodeId, Known>) -> Result<(), String> {
+fn validate_plan(
+    value: &[u8],
+    topology: &Topology,
+    others: &BTreeMap<NodeId, MemberView>,
+) -> Result<(), String> {
     let plan = Plan::decode(value).map_err(|error| error.to_string())?;
     if plan.epoch != topology.plan.epoch + 1 {
         return Err(format!("epoch {} does not follow {}", plan.epoch, topology.plan.epoch));
     }
-    let mut given_up = plan.change.iter().flat_map(|change| &change.given_up);
+    let mut dead_owners = plan.change.iter().flat_map(|change| &change.dead_owners);
     let alive = |id: &&NodeId| others.get(id).is_some_and(|other| other.is_up);
-    match given_up.find(alive) {
+    match dead_owners.find(alive) {
         Some(id) => Err(format!("the plan removes node {id} as dead, but it is up")),
         None => Ok(()),
     }

@@ -18,22 +18,22 @@ struct Node {
     core: Control,
     store: Arc<Store>,
     /// The effects emitted so far, in order, except messages and jobs, which are executed.
-    seen: Vec<Effect>,
+    emitted: Vec<ControlEffect>,
 }
 
 struct World {
     nodes: [Node; 2],
     now_ms: u64,
-    settings: Settings,
+    settings: ControlSettings,
     /// How long each job takes.
-    took: Duration,
+    job_duration: Duration,
     steps: u64,
 }
 
-fn here(now_ms: u64, settings: Settings) -> Here {
+fn context(now_ms: u64, settings: ControlSettings) -> ControlContext {
     let now = Now { mono: MonoMicros(now_ms * 1_000), wall: UnixMillis(WALL_MS + now_ms) };
     let wall_us = now.wall.0 * 1_000;
-    Here {
+    ControlContext {
         now,
         wall_us,
         settings,
@@ -45,14 +45,14 @@ fn here(now_ms: u64, settings: Settings) -> Here {
     }
 }
 
-fn options(id: u64) -> Options {
-    Options {
+fn options(id: u64) -> ControlOptions {
+    ControlOptions {
         node: NodeId(id),
         actor: Actor::new(id),
-        random: id,
+        random_seed: id,
         request_timeout: Duration::from_secs(1),
         seeds: Vec::new(),
-        forming: None,
+        bootstrap: None,
     }
 }
 
@@ -62,7 +62,7 @@ fn topology() -> Topology {
         id: NodeId(id),
         incarnation: 1,
         revision: 0,
-        disk: 1,
+        disk_id: 1,
         client_addr: endpoint(id),
         tls_port: 0,
         peer_addr: endpoint(id),
@@ -70,47 +70,48 @@ fn topology() -> Topology {
         vnodes: 8,
         build: String::new(),
     };
-    Topology::form(1, "test", 2, [1, 2].map(member))
+    Topology::bootstrap(1, "test", 2, [1, 2].map(member))
 }
 
 impl World {
     fn new() -> World {
-        let settings = Settings { repair_interval: Duration::from_secs(5), ..Settings::default() };
+        let settings =
+            ControlSettings { repair_interval: Duration::from_secs(5), ..ControlSettings::default() };
         let node = |id| {
             let store = Arc::new(Store::in_memory());
             let clock = Arc::new(HybridClock::default());
             let core =
-                Control::new(options(id), Arc::clone(&store), clock, &here(0, settings), &mut Vec::new());
-            Node { id: NodeId(id), core, store, seen: Vec::new() }
+                Control::new(options(id), Arc::clone(&store), clock, &context(0, settings), &mut Vec::new());
+            Node { id: NodeId(id), core, store, emitted: Vec::new() }
         };
         let nodes = [node(1), node(2)];
-        let mut world = World { nodes, now_ms: 0, settings, took: Duration::ZERO, steps: 0 };
+        let mut world = World { nodes, now_ms: 0, settings, job_duration: Duration::ZERO, steps: 0 };
         for at in 0..2 {
             let topology = topology();
-            let ring = topology.plan.rings().keepers;
-            world.give(at, Input::Topology { topology: Box::new(topology), ring });
+            let ring = topology.plan.rings().joint;
+            world.deliver(at, ControlInput::Topology { topology: Box::new(topology), ring });
             let peer = world.nodes[1 - at].id;
-            world.give(at, Input::Linked { peer, is_linked: true });
+            world.deliver(at, ControlInput::Linked { peer, is_linked: true });
         }
         world
     }
 
-    fn give(&mut self, at: usize, input: Input) {
+    fn deliver(&mut self, at: usize, input: ControlInput) {
         self.steps += 1;
         let mut effects = Vec::new();
-        let here = here(self.now_ms, self.settings);
-        self.nodes[at].core.step(&here, input, &mut effects);
+        let context = context(self.now_ms, self.settings);
+        self.nodes[at].core.step(&context, input, &mut effects);
         for effect in effects {
             match effect {
-                Effect::Send { to, bytes } => {
+                ControlEffect::Send { to, bytes } => {
                     assert_eq!(to, self.nodes[1 - at].id);
-                    self.give(1 - at, Input::Message { from: self.nodes[at].id, bytes });
+                    self.deliver(1 - at, ControlInput::Message { from: self.nodes[at].id, bytes });
                 }
-                Effect::Job(job) => {
+                ControlEffect::Job(job) => {
                     let done = job.run(&self.nodes[at].store);
-                    self.give(at, Input::Done { done, took: self.took });
+                    self.deliver(at, ControlInput::JobDone { result: done, elapsed: self.job_duration });
                 }
-                effect => self.nodes[at].seen.push(effect),
+                effect => self.nodes[at].emitted.push(effect),
             }
         }
     }
@@ -127,7 +128,7 @@ impl World {
                 return self.now_ms = end;
             }
             self.now_ms = next.max(self.now_ms);
-            self.give(at, Input::Tick);
+            self.deliver(at, ControlInput::Tick);
         }
     }
 
@@ -146,32 +147,32 @@ impl World {
 }
 
 #[test]
-fn time_passes_without_work_of_its_own() {
+fn an_idle_control_plane_takes_few_steps() {
     let mut world = World::new();
     world.run_for(60_000);
-    let begun = world.steps;
+    let before = world.steps;
     world.run_for(60_000);
-    let steps = world.steps - begun;
+    let steps = world.steps - before;
     assert!((60..6_000).contains(&steps), "two idle nodes take {steps} steps per minute");
 }
 
 #[test]
-fn peers_come_to_know_each_other_and_replicas_to_agree() {
+fn peers_mark_each_other_up_and_replicas_converge() {
     let mut world = World::new();
     (0..50).for_each(|key| world.set(key % 2, &format!("key-{key}")));
     world.run_for(30_000);
     for at in 0..2 {
-        let status = world.nodes[at].core.status(here(world.now_ms, world.settings).now);
+        let status = world.nodes[at].core.status(context(world.now_ms, world.settings).now);
         assert_eq!(status.peer(world.nodes[1 - at].id).unwrap().liveness, Liveness::Up);
         assert!((0..50).all(|key| world.has(at, &format!("key-{key}"))), "{status:?}");
     }
 }
 
 #[test]
-fn comparing_leaves_the_processor_to_others_for_several_times_as_long() {
-    let agreed_after = |took| {
+fn slow_anti_entropy_steps_are_throttled() {
+    let converged_after = |job_duration| {
         let mut world = World::new();
-        world.took = took;
+        world.job_duration = job_duration;
         (0..400).for_each(|key| world.set(key % 2, &format!("key-{key}")));
         while !(0..400).all(|key| world.has(0, &format!("key-{key}"))) {
             world.run_for(100);
@@ -179,101 +180,106 @@ fn comparing_leaves_the_processor_to_others_for_several_times_as_long() {
         }
         world.now_ms
     };
-    let (quick, slow) = (agreed_after(Duration::ZERO), agreed_after(Duration::from_secs(1)));
+    let (quick, slow) = (converged_after(Duration::ZERO), converged_after(Duration::from_secs(1)));
     assert!(slow > quick + 4_000, "{quick} {slow}");
 }
 
 #[test]
-fn a_hint_goes_to_its_target_once_there_is_a_link() {
+fn a_hint_is_replayed_once_its_target_is_connected() {
     let mut world = World::new();
     let (target, store) = (world.nodes[1].id, Arc::clone(&world.nodes[0].store));
-    world.give(0, Input::Linked { peer: target, is_linked: false });
+    world.deliver(0, ControlInput::Linked { peer: target, is_linked: false });
     let mut batch = store.batch();
     let missed = Version { hlc: Hlc::from_millis(WALL_MS), node: 1 };
     assert!(store.hint(&mut batch, target.0, KeyRef::new(0, b"key"), missed));
     store.commit(&mut batch).unwrap();
-    let is_handed = |world: &World| {
-        let mut seen = world.nodes[0].seen.iter();
-        seen.any(|effect| matches!(effect, Effect::Replay { target: to, .. } if *to == target))
+    let is_replayed = |world: &World| {
+        let mut emitted = world.nodes[0].emitted.iter();
+        emitted.any(|effect| matches!(effect, ControlEffect::Replay { target: to, .. } if *to == target))
     };
     world.run_for(20_000);
-    assert!(!is_handed(&world));
-    world.give(0, Input::Linked { peer: target, is_linked: true });
+    assert!(!is_replayed(&world));
+    world.deliver(0, ControlInput::Linked { peer: target, is_linked: true });
     world.run_for(20_000);
-    assert!(is_handed(&world));
+    assert!(is_replayed(&world));
 }
 
 #[test]
-fn a_node_whose_clock_is_wrong_goes_by_the_others_from_the_first_stamp_on() {
+fn a_node_with_a_wrong_clock_uses_the_cluster_time_from_its_first_timestamp() {
     let clock = Arc::new(HybridClock::default());
-    clock.set_settled(false);
+    clock.set_trusted(false);
     let an_hour_ahead = |now_ms| {
-        let here = here(now_ms, Settings::default());
-        Here {
-            now: Now { wall: UnixMillis(here.now.wall.0 + 3_600_000), ..here.now },
-            wall_us: here.wall_us + 3_600_000_000,
-            ..here
+        let context = context(now_ms, ControlSettings::default());
+        ControlContext {
+            now: Now { wall: UnixMillis(context.now.wall.0 + 3_600_000), ..context.now },
+            wall_us: context.wall_us + 3_600_000_000,
+            ..context
         }
     };
     let (store, mut effects) = (Arc::new(Store::in_memory()), Vec::new());
     let mut core = Control::new(options(1), store, Arc::clone(&clock), &an_hour_ahead(0), &mut effects);
     let (topology, peer) = (Box::new(topology()), NodeId(2));
-    let ring = topology.plan.rings().keepers;
+    let ring = topology.plan.rings().joint;
     let wall_us = (WALL_MS + 30_000) * 1_000;
     let reading = ClockReading { wall_us, time_us: Some(wall_us) };
-    core.step(&an_hour_ahead(0), Input::Topology { topology, ring }, &mut effects);
-    core.step(&an_hour_ahead(0), Input::Linked { peer, is_linked: true }, &mut effects);
-    assert!(!clock.is_settled());
-    let told = Input::Clock { peer, asked_at: MonoMicros(29_999_900), reading, hlc: Hlc::ZERO };
-    core.step(&an_hour_ahead(30_000), told, &mut effects);
-    assert!(clock.is_settled());
+    core.step(&an_hour_ahead(0), ControlInput::Topology { topology, ring }, &mut effects);
+    core.step(&an_hour_ahead(0), ControlInput::Linked { peer, is_linked: true }, &mut effects);
+    assert!(!clock.is_trusted());
+    let input = ControlInput::Clock { peer, sent_at: MonoMicros(29_999_900), reading, hlc: Hlc::ZERO };
+    core.step(&an_hour_ahead(30_000), input, &mut effects);
+    assert!(clock.is_trusted());
     let stamped = clock.now().millis();
     assert!((WALL_MS..WALL_MS + 31_000).contains(&stamped), "{stamped}");
 }
 
 #[test]
-fn peers_are_told_at_once_that_a_node_stops() {
+fn peers_are_notified_immediately_of_a_shutdown() {
     let mut world = World::new();
     world.run_for(10_000);
-    let mut here = here(world.now_ms, world.settings);
-    here.is_stopping = true;
+    let mut context = context(world.now_ms, world.settings);
+    context.is_stopping = true;
     let mut effects = Vec::new();
-    world.nodes[0].core.step(&here, Input::Tick, &mut effects);
+    world.nodes[0].core.step(&context, ControlInput::Tick, &mut effects);
     for effect in effects {
-        let Effect::Send { bytes, .. } = effect else { continue };
+        let ControlEffect::Send { bytes, .. } = effect else { continue };
         let from = world.nodes[0].id;
-        world.give(1, Input::Message { from, bytes });
+        world.deliver(1, ControlInput::Message { from, bytes });
     }
-    let is_down = |effect: &Effect| matches!(effect, Effect::Judged { down: Some(_), .. });
-    assert!(world.nodes[1].seen.iter().any(is_down));
-    assert!(!world.nodes[1].core.takes_rows(world.nodes[0].id));
+    let is_down =
+        |effect: &ControlEffect| matches!(effect, ControlEffect::PeerLiveness { down: Some(_), .. });
+    assert!(world.nodes[1].emitted.iter().any(is_down));
+    assert!(!world.nodes[1].core.is_available(world.nodes[0].id));
 }
 
 #[test]
 fn a_restarted_node_is_marked_up_as_soon_as_it_connects() {
     let mut world = World::new();
     world.run_for(10_000);
-    let (id, peer, here) = (world.nodes[0].id, world.nodes[1].id, here(world.now_ms, world.settings));
-    let deliver = |world: &mut World, effects: Vec<Effect>| {
+    let (id, peer, context) = (world.nodes[0].id, world.nodes[1].id, context(world.now_ms, world.settings));
+    let forward = |world: &mut World, effects: Vec<ControlEffect>| {
         for effect in effects {
-            let Effect::Send { bytes, .. } = effect else { continue };
-            world.nodes[1].core.step(&here, Input::Message { from: id, bytes }, &mut Vec::new());
+            let ControlEffect::Send { bytes, .. } = effect else { continue };
+            world.nodes[1].core.step(&context, ControlInput::Message { from: id, bytes }, &mut Vec::new());
         }
     };
     let mut effects = Vec::new();
-    world.nodes[0].core.step(&Here { is_stopping: true, ..here }, Input::Tick, &mut effects);
-    deliver(&mut world, effects);
-    assert!(!world.nodes[1].core.takes_rows(id));
+    world.nodes[0].core.step(
+        &ControlContext { is_stopping: true, ..context },
+        ControlInput::Tick,
+        &mut effects,
+    );
+    forward(&mut world, effects);
+    assert!(!world.nodes[1].core.is_available(id));
 
-    let (restarted, topology) = (Here { incarnation: 2, ..here }, Box::new(topology()));
+    let (restarted, topology) = (ControlContext { incarnation: 2, ..context }, Box::new(topology()));
     let store = Arc::clone(&world.nodes[0].store);
     let mut core = Control::new(options(1), store, Arc::default(), &restarted, &mut Vec::new());
-    let ring = topology.plan.rings().keepers;
+    let ring = topology.plan.rings().joint;
     // Without a link, the first gossip round reaches no peer.
-    core.step(&restarted, Input::Topology { topology, ring }, &mut Vec::new());
-    core.step(&restarted, Input::Tick, &mut Vec::new());
+    core.step(&restarted, ControlInput::Topology { topology, ring }, &mut Vec::new());
+    core.step(&restarted, ControlInput::Tick, &mut Vec::new());
     let mut effects = Vec::new();
-    core.step(&restarted, Input::Linked { peer, is_linked: true }, &mut effects);
-    deliver(&mut world, effects);
-    assert!(world.nodes[1].core.takes_rows(id));
+    core.step(&restarted, ControlInput::Linked { peer, is_linked: true }, &mut effects);
+    forward(&mut world, effects);
+    assert!(world.nodes[1].core.is_available(id));
 }

@@ -5,133 +5,144 @@
 //! them reports it, whether the row arrived by a write, a repair or a hint. A member that is considered up
 //! but does not reply in time may have unreported changes. In that case all cache entries are invalidated,
 //! and clients may cache nothing until the member replies or is considered down. No entry is therefore staler
-//! than [`Settings::staleness`](super::Settings::staleness), even if messages are lost.
+//! than [`ControlSettings::staleness`](super::ControlSettings::staleness), even if messages are lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gyre_storage::{Change, Changes};
+use gyre_storage::{KeyChange, KeyChanges};
 
-use super::agenda::Part;
-use super::{Control, Effect, Here, NEVER, send};
+use super::timers::Task;
+use super::{Control, ControlContext, ControlEffect, NEVER, send};
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
-use crate::tracking::Heard;
+use crate::tracking::WriteNotifications;
 
 /// Number of polls per staleness bound.
-const QUESTIONS: u32 = 20;
+const POLLS_PER_BOUND: u32 = 20;
 
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
     is_on: bool,
     /// Sequence number of the first local change that has not been reported.
-    own: u64,
-    members: BTreeMap<NodeId, Member>,
+    next_local_change: u64,
+    members: BTreeMap<NodeId, PollState>,
     /// Whether clients may cache, as last reported.
-    is_informed: bool,
+    may_cache: bool,
 }
 
 /// Polling state of another member.
 #[derive(Clone, Copy, Debug, Default)]
-struct Member {
+struct PollState {
     /// When the outstanding poll was sent.
-    asked_at: Option<MonoMicros>,
+    sent_at: Option<MonoMicros>,
     /// When the last answered poll was sent. All changes up to that time are known.
-    known_at: Option<MonoMicros>,
+    complete_as_of: Option<MonoMicros>,
     process: u64,
     next: u64,
 }
 
 impl Tracking {
     /// Whether every member has replied to a poll sent within the last `timeout`.
-    fn is_complete(&self, now: MonoMicros, patience: Duration) -> bool {
-        self.members.values().all(|member| member.known_at.is_some_and(|at| now.since(at) < patience))
+    fn is_complete(&self, now: MonoMicros, timeout: Duration) -> bool {
+        self.members.values().all(|member| member.complete_as_of.is_some_and(|at| now.since(at) < timeout))
     }
 }
 
 impl Control {
     /// Starts polling if clients have begun to track keys.
-    pub(super) fn look_at_tracking(&mut self, here: &Here) {
-        if here.are_keys_tracked && !self.tracking.is_on {
+    pub(super) fn start_tracking_if_needed(&mut self, context: &ControlContext) {
+        if context.are_keys_tracked && !self.tracking.is_on {
             self.tracking.is_on = true;
-            self.agenda.at(Part::Tracking, here.now.mono);
+            self.timers.schedule(Task::Tracking, context.now.mono);
         }
     }
 
     /// Polls the local store and the other members for changed keys.
-    pub(super) fn ask_for_changes(&mut self, here: &Here, effects: &mut Vec<Effect>) -> MonoMicros {
-        if !here.are_keys_tracked {
+    pub(super) fn poll_changes(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        if !context.are_keys_tracked {
             if std::mem::take(&mut self.tracking).is_on {
-                effects.push(Effect::Changed(Heard { changes: None, is_informed: false }));
+                effects.push(ControlEffect::Invalidate(WriteNotifications {
+                    changes: None,
+                    is_up_to_date: false,
+                }));
             }
             return NEVER;
         }
-        let (now, staleness) = (here.now.mono, here.settings.staleness);
+        let (now, staleness) = (context.now.mono, context.settings.staleness);
         // The last quarter of the bound is reserved for notifying the clients.
-        let (pause, patience) = (staleness / QUESTIONS, staleness * 3 / 4);
-        let members: Vec<NodeId> =
-            self.topology.iter().flat_map(|topology| topology.present()).map(|member| member.id).collect();
-        let is_asked =
+        let (pause, timeout) = (staleness / POLLS_PER_BOUND, staleness * 3 / 4);
+        let members: Vec<NodeId> = self
+            .topology
+            .iter()
+            .flat_map(|topology| topology.current_members())
+            .map(|member| member.id)
+            .collect();
+        let is_polled =
             |id: &NodeId| *id != self.options.node && !self.peers.get(id).is_some_and(|peer| peer.is_down);
         let before = std::mem::take(&mut self.tracking.members);
-        for id in members.into_iter().filter(is_asked) {
+        for id in members.into_iter().filter(is_polled) {
             let mut member = before.get(&id).copied().unwrap_or_default();
             // Retry, since the reply may have been lost.
-            if member.asked_at.is_none_or(|at| now.since(at) >= patience / 4) {
-                member.asked_at = Some(now);
-                let question =
-                    Message::AskChanges { asked_at: now, process: member.process, from: member.next };
-                effects.push(send(id, &question));
+            if member.sent_at.is_none_or(|at| now.since(at) >= timeout / 4) {
+                member.sent_at = Some(now);
+                let request =
+                    Message::ChangesRequest { requested_at: now, process: member.process, from: member.next };
+                effects.push(send(id, &request));
             }
             self.tracking.members.insert(id, member);
         }
-        let Changes { next, known } = self.store.changes_since(self.tracking.own);
-        self.tracking.own = next;
-        self.tell_changes(now, patience, known, effects);
+        let KeyChanges { next, changes: known } = self.store.changes_since(self.tracking.next_local_change);
+        self.tracking.next_local_change = next;
+        self.emit_invalidation(now, timeout, known, effects);
         now + pause
     }
 
     /// Replies to a member's poll with the local changes.
-    pub(super) fn answer_changes(
+    pub(super) fn on_changes_request(
         &self,
         from: NodeId,
-        (asked_at, process, since): (MonoMicros, u64, u64),
-        effects: &mut Vec<Effect>,
+        (sent_at, process, since): (MonoMicros, u64, u64),
+        effects: &mut Vec<ControlEffect>,
     ) {
-        let own = self.options.actor.process();
+        let own_process = self.options.actor.process();
         let mut changes = self.store.changes_since(since);
-        changes.known = changes.known.filter(|_| process == own);
-        effects.push(send(from, &Message::Changes { asked_at, process: own, changes }));
+        changes.changes = changes.changes.filter(|_| process == own_process);
+        effects.push(send(from, &Message::Changes { requested_at: sent_at, process: own_process, changes }));
     }
 
     /// Handles a member's reply to a poll.
-    pub(super) fn hear_changes(
+    pub(super) fn on_changes_response(
         &mut self,
-        here: &Here,
+        context: &ControlContext,
         from: NodeId,
-        (asked_at, process, changes): (MonoMicros, u64, Changes),
-        effects: &mut Vec<Effect>,
+        (sent_at, process, changes): (MonoMicros, u64, KeyChanges),
+        effects: &mut Vec<ControlEffect>,
     ) {
         // Ignore replies to earlier polls: the reply to the current poll repeats their changes.
-        let member = self.tracking.members.get_mut(&from).filter(|member| member.asked_at == Some(asked_at));
+        let member = self.tracking.members.get_mut(&from).filter(|member| member.sent_at == Some(sent_at));
         let Some(member) = member else { return };
-        let Changes { next, known } = changes;
-        *member = Member { asked_at: None, known_at: Some(asked_at), process, next };
-        self.tell_changes(here.now.mono, here.settings.staleness * 3 / 4, known, effects);
+        let KeyChanges { next, changes: known } = changes;
+        *member = PollState { sent_at: None, complete_as_of: Some(sent_at), process, next };
+        self.emit_invalidation(context.now.mono, context.settings.staleness * 3 / 4, known, effects);
     }
 
-    fn tell_changes(
+    fn emit_invalidation(
         &mut self,
         now: MonoMicros,
-        patience: Duration,
-        changes: Option<Vec<Change>>,
-        effects: &mut Vec<Effect>,
+        timeout: Duration,
+        changes: Option<Vec<KeyChange>>,
+        effects: &mut Vec<ControlEffect>,
     ) {
-        let is_informed = self.tracking.is_complete(now, patience);
-        let was_informed = std::mem::replace(&mut self.tracking.is_informed, is_informed);
-        let changes = changes.filter(|_| is_informed || !was_informed);
-        effects.push(Effect::Changed(Heard { changes, is_informed }));
+        let may_cache = self.tracking.is_complete(now, timeout);
+        let could_cache = std::mem::replace(&mut self.tracking.may_cache, may_cache);
+        let changes = changes.filter(|_| may_cache || !could_cache);
+        effects.push(ControlEffect::Invalidate(WriteNotifications { changes, is_up_to_date: may_cache }));
     }
 }

@@ -9,14 +9,14 @@ use hashbrown::HashTable;
 
 use super::peers::Peers;
 use super::replicas::Replicas;
-use super::shell::{OpId, Shell, Ticket, Wanted};
+use super::shell::{OpId, ReadMode, Shell, Ticket};
 use super::statistics::Statistics;
 use super::timers::Timers;
 use super::transaction::{Housekeeping, TransactionTable};
 use crate::actor::Actor;
 use crate::clock::HybridClock;
-use crate::gossip::StoreState;
-use crate::latency::Latency;
+use crate::gossip::StoreHealth;
+use crate::latency::LatencyEstimator;
 use crate::level::{Level, Quorum};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -41,8 +41,8 @@ pub struct CoordinatorConfig {
     pub actor: Actor,
     /// The writer ID under which this node pushes list elements, shared by all its workers. It changes after
     /// every start, and after every RMW that may be stored on other replicas but not locally, because a [trim
-    /// watermark](gyre_storage::Elements::floor_above) asserts that all elements with this ID have been seen.
-    pub pusher: Arc<AtomicU64>,
+    /// watermark](gyre_storage::Elements::list_watermark_after_pop) asserts that all elements with this ID have been seen.
+    pub writer_id: Arc<AtomicU64>,
     /// How often the set of live peers has changed, shared by all workers of the node.
     pub liveness_changes: Arc<AtomicU64>,
     /// The node's unfinished transactions, shared by all its workers.
@@ -60,7 +60,7 @@ pub struct CoordinatorConfig {
     /// collects acknowledgments, to count them for WAIT and to store hints for unresponsive replicas. A
     /// write above this limit does not wait: it immediately stores a hint for every replica that has not
     /// replied.
-    pub lingering_max: usize,
+    pub background_writes_max: usize,
     /// Records larger than this are compared by digest for a while before they are fetched. Strings whose
     /// values are omitted do not count.
     pub large_bytes: usize,
@@ -75,14 +75,14 @@ impl CoordinatorConfig {
             worker: 0,
             process: actor,
             actor: Actor::new(actor),
-            pusher: Arc::new(AtomicU64::new(actor)),
+            writer_id: Arc::new(AtomicU64::new(actor)),
             liveness_changes: Arc::default(),
             transactions: Arc::default(),
             timeout: Duration::from_secs(2),
             stall_timeout: Duration::from_millis(800),
             scan_timeout: Duration::from_secs(10),
             operations_max: 65_536,
-            lingering_max: 65_536,
+            background_writes_max: 65_536,
             large_bytes: 64 << 10,
         }
     }
@@ -100,25 +100,25 @@ pub(crate) struct Environment {
     /// The previous ring, by which peers may route requests until it is fenced ([`super::fence`]).
     pub(crate) former_ring: Option<Arc<Ring>>,
     /// The state of the local store. A failed store counts toward no quorum, and fallbacks replace it.
-    pub(crate) store: StoreState,
+    pub(crate) store: StoreHealth,
     pub(crate) peers: Peers,
-    pub(crate) latency: Latency,
+    pub(crate) latency: LatencyEstimator,
     pub(crate) timers: Timers,
     pub(crate) statistics: Statistics,
     pub(crate) housekeeping: Housekeeping,
     /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::rmw) its
     /// group.
-    pub(crate) waiting: HashTable<(u64, OpId)>,
+    pub(crate) open_groups: HashTable<(u64, OpId)>,
     /// Members of finished groups whose outcomes have yet to be delivered.
-    pub(crate) ended: Vec<(OpId, Outcome)>,
+    pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
 }
 
 /// The minimum delay of a hedged read, which allows for the duration of event-loop iterations.
-const SLOW_MICROS_MIN: u64 = 2_000;
+const HEDGE_DELAY_US_MIN: u64 = 2_000;
 /// The maximum delay of a hedged read: a node that takes this long is stuck.
-const SLOW_MICROS_MAX: u64 = 500_000;
+const HEDGE_DELAY_US_MAX: u64 = 500_000;
 /// The delay of a hedged read while there are too few latency samples.
-const SLOW_MICROS_DEFAULT: u64 = 50_000;
+const HEDGE_DELAY_US_DEFAULT: u64 = 50_000;
 
 impl Environment {
     pub(crate) fn new(config: CoordinatorConfig, clock: Arc<HybridClock>, ring: Arc<Ring>) -> Environment {
@@ -130,34 +130,35 @@ impl Environment {
             epoch: 0,
             fence: 0,
             former_ring: None,
-            store: StoreState::Well,
+            store: StoreHealth::Healthy,
             peers: Peers::default(),
-            latency: Latency::default(),
+            latency: LatencyEstimator::default(),
             statistics: Statistics::default(),
             housekeeping: Housekeeping::default(),
-            waiting: HashTable::new(),
-            ended: Vec::new(),
+            open_groups: HashTable::new(),
+            group_outcomes: Vec::new(),
         };
         env.update_live();
         env
     }
 
     /// The reason, if any, why an operation that needs a `quorum` of `replicas` cannot start now.
-    pub(crate) fn refusal(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
-        if !self.clock.is_settled() {
-            return Some(Failure::ClockUnsettled);
+    pub(crate) fn admission_error(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
+        if !self.clock.is_trusted() {
+            return Some(Failure::ClockUnverified);
         }
         replicas.unavailable(quorum)
     }
 
     /// The writer ID for collections in `slot`: this node's ID combined with its primary rank, which is its
     /// position in the ring walk from the slot.
-    pub(crate) fn pusher(&self, slot: Slot) -> u64 {
-        let (here, replicas) = (self.config.node, self.ring.replicas(slot));
-        let beyond = || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == here)?);
-        let rank = replicas.iter().position(|node| *node == here).or_else(beyond);
-        let name = self.config.pusher.load(Ordering::Relaxed) ^ self.outage_salt(slot);
-        gyre_collections::actor(name, rank.unwrap_or(usize::MAX))
+    pub(crate) fn writer_id(&self, slot: Slot) -> u64 {
+        let (local, replicas) = (self.config.node, self.ring.replicas(slot));
+        let fallback_rank =
+            || Some(replicas.len() + self.ring.fallbacks(slot).position(|node| node == local)?);
+        let rank = replicas.iter().position(|node| *node == local).or_else(fallback_rank);
+        let base_id = self.config.writer_id.load(Ordering::Relaxed) ^ self.outage_salt(slot);
+        gyre_collections::actor(base_id, rank.unwrap_or(usize::MAX))
     }
 
     /// Zero while a majority of the replicas of `slot` is alive, and otherwise a number that differs in every outage.
@@ -165,7 +166,7 @@ impl Environment {
     /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes of this node.
     /// Under the same writer ID, an increment would overwrite their sum, and a trim watermark would remove their elements.
     fn outage_salt(&self, slot: Slot) -> u64 {
-        if self.peers.is_complete || self.replicas_of(slot).has_live_majority() {
+        if self.peers.are_all_writable || self.replicas_of(slot).has_live_majority() {
             return 0;
         }
         (self.config.liveness_changes.load(Ordering::Relaxed) + 1).wrapping_mul(0xbf58_476d_1ce4_e5b9)
@@ -173,10 +174,10 @@ impl Environment {
 
     /// Switches to a new writer ID, because an element that this node pushed may be stored on other replicas
     /// but not locally.
-    pub(crate) fn rename_pusher(&self) {
+    pub(crate) fn rotate_writer_id(&self) {
         // The step is odd, so the sequence has full period, and large, so it does not run into another node's
         // IDs.
-        self.config.pusher.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
+        self.config.writer_id.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
     }
 
     /// A version later than all that this node has assigned or seen.
@@ -186,16 +187,16 @@ impl Environment {
 
     /// The request timestamp of an operation that starts now, which precedes every version assigned to it.
     /// Until the clock may assign versions, the result is a time far in the past.
-    pub(crate) fn asked_at(&self, now: Now) -> Hlc {
-        if self.clock.is_settled() { self.stamp(now).hlc } else { self.clock.now() }
+    pub(crate) fn request_timestamp(&self, now: Now) -> Hlc {
+        if self.clock.is_trusted() { self.stamp(now).hlc } else { self.clock.now() }
     }
 
     /// A version that stays ahead of other nodes' new versions for about `margin`, the time that the row needs
     /// to arrive. A clock that is already too far ahead of the wall clock is not advanced further.
-    pub(crate) fn stamp_ahead(&self, now: Now, lead: Duration) -> Version {
-        let lead_ms = u64::try_from(lead.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
-        if self.clock.ahead_ms(now.wall).saturating_add(lead_ms) <= self.clock.drift_ms_max() / 4 {
-            self.clock.raise_to(Hlc::from_millis(self.clock.now().millis() + lead_ms));
+    pub(crate) fn stamp_ahead(&self, now: Now, margin: Duration) -> Version {
+        let margin_ms = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
+        if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.drift_ms_max() / 4 {
+            self.clock.raise_to(Hlc::from_millis(self.clock.now().millis() + margin_ms));
         }
         self.stamp(now)
     }
@@ -235,11 +236,16 @@ impl<'a> Context<'a> {
 
     /// Reads the key from the local store, for a read at `level`. Returns `None` if the record will arrive
     /// later as a response.
-    pub(crate) fn read_here(&mut self, round: u8, wanted: Wanted, level: impl Into<Level>) -> Option<Record> {
+    pub(crate) fn read_local(
+        &mut self,
+        round: u8,
+        mode: ReadMode,
+        level: impl Into<Level>,
+    ) -> Option<Record> {
         let request = self.op.request(round);
-        let ticket = match wanted {
-            Wanted::Record => Ticket::Op(request),
-            Wanted::Versions => Ticket::Versions(request),
+        let ticket = match mode {
+            ReadMode::Record => Ticket::Op(request),
+            ReadMode::Versions => Ticket::Versions(request),
         };
         self.env.read_committed(self.shell, self.now.mono, ticket, self.key, level.into())
     }
@@ -256,9 +262,9 @@ impl<'a> Context<'a> {
 
     /// Schedules a call of [`on_slow`](super::operation::Operation::on_slow) after the 99th percentile of
     /// reply latency.
-    pub(crate) fn watch_for_slowness(&mut self) {
-        let micros = self.env.latency.p99().unwrap_or(SLOW_MICROS_DEFAULT);
-        let delay = Duration::from_micros(micros.clamp(SLOW_MICROS_MIN, SLOW_MICROS_MAX));
+    pub(crate) fn schedule_hedge(&mut self) {
+        let micros = self.env.latency.p99().unwrap_or(HEDGE_DELAY_US_DEFAULT);
+        let delay = Duration::from_micros(micros.clamp(HEDGE_DELAY_US_MIN, HEDGE_DELAY_US_MAX));
         self.env.timers.slow.push_back((self.now.mono + delay, self.op));
     }
 }

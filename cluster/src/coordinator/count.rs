@@ -7,8 +7,8 @@ use gyre_storage::{KeyCount, SlotSet};
 
 use super::Coordinator;
 use super::context::Context;
-use super::kept::NO_KEY;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::rmw_buf::NO_KEY;
 use super::shell::{Shell, Tag, Ticket};
 use crate::level::Consistency;
 use crate::message::Message;
@@ -19,7 +19,7 @@ use crate::time::Now;
 impl Coordinator {
     /// Counts the live keys of `slots`, querying one replica per slot. Ends in [`Outcome::Counted`].
     pub fn count(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, slots: &SlotSet) {
-        let count = CountOp { left: slots.clone(), ..CountOp::default() };
+        let count = CountOp { remaining: slots.clone(), ..CountOp::default() };
         let origin = Origin::admin(tag, Consistency::One);
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Count(Box::new(count)));
     }
@@ -28,10 +28,10 @@ impl Coordinator {
 #[derive(Debug, Default)]
 pub(crate) struct CountOp {
     /// The slots that have not been requested yet.
-    left: SlotSet,
+    remaining: SlotSet,
     /// Outstanding requests: node, round and slots. A node may get a further request for the slots of a node
     /// that failed.
-    asked: Vec<(NodeId, u8, SlotSet)>,
+    outstanding: Vec<(NodeId, u8, SlotSet)>,
     /// The round of the latest request.
     round: u8,
     /// The nodes that failed to report counts.
@@ -43,29 +43,29 @@ pub(crate) struct CountOp {
 impl CountOp {
     /// Requests the remaining slots, and finishes when all have been counted.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        while !self.left.is_empty() {
-            let Some(shares) = self.shares(cx) else {
+        while !self.remaining.is_empty() {
+            let Some(assignments) = self.assignments(cx) else {
                 return Action::fail(Failure::Unavailable { needed: 1, alive: 0 });
             };
-            self.left = SlotSet::default();
-            for (node, slots) in shares {
+            self.remaining = SlotSet::default();
+            for (node, slots) in assignments {
                 self.round = self.round.wrapping_add(1);
                 let request = cx.op.request(self.round);
-                let is_asked = if cx.is_self(node) {
+                let is_sent = if cx.is_self(node) {
                     cx.shell.count(Ticket::Op(request), &slots);
                     true
                 } else {
                     cx.send(node, &Message::Count { request, slots: slots.clone() })
                 };
-                if is_asked {
-                    self.asked.push((node, self.round, slots));
+                if is_sent {
+                    self.outstanding.push((node, self.round, slots));
                 } else {
                     self.failed.push(node);
-                    self.left.add(&slots);
+                    self.remaining.union_with(&slots);
                 }
             }
         }
-        if !self.asked.is_empty() {
+        if !self.outstanding.is_empty() {
             return Action::Wait;
         }
         Action::Finish(Outcome::Counted(std::mem::take(&mut self.counts)))
@@ -73,38 +73,38 @@ impl CountOp {
 
     /// Assigns each remaining slot to this node if it is a replica, otherwise to the first live replica.
     /// Returns `None` if a slot has no usable replica.
-    fn shares(&self, cx: &Context<'_>) -> Option<BTreeMap<NodeId, SlotSet>> {
-        let can_tell = |node: &NodeId| cx.env.is_alive(*node) && !self.failed.contains(node);
+    fn assignments(&self, cx: &Context<'_>) -> Option<BTreeMap<NodeId, SlotSet>> {
+        let is_usable = |node: &NodeId| cx.env.is_alive(*node) && !self.failed.contains(node);
         // A node with a full disk receives no new writes, so its counts may be stale.
-        let knows_all = |node: &NodeId| can_tell(node) && !cx.env.is_full(*node);
-        let here = Some(cx.env.config.node).filter(knows_all);
-        let (mut own, mut shares) = (SlotSet::default(), BTreeMap::<NodeId, SlotSet>::new());
-        for slot in self.left.iter() {
+        let is_current = |node: &NodeId| is_usable(node) && !cx.env.is_full(*node);
+        let local = Some(cx.env.config.node).filter(is_current);
+        let (mut local_slots, mut assignments) = (SlotSet::default(), BTreeMap::<NodeId, SlotSet>::new());
+        for slot in self.remaining.iter() {
             let replicas = cx.env.ring.owners(slot);
-            if here.is_some_and(|here| replicas.contains(&here)) {
-                own.insert(slot);
+            if local.is_some_and(|local| replicas.contains(&local)) {
+                local_slots.insert(slot);
             } else {
-                let first = replicas.iter().find(|node| knows_all(node));
-                let node = first.or_else(|| replicas.iter().find(|node| can_tell(node)))?;
-                shares.entry(*node).or_default().insert(slot);
+                let first = replicas.iter().find(|node| is_current(node));
+                let node = first.or_else(|| replicas.iter().find(|node| is_usable(node)))?;
+                assignments.entry(*node).or_default().insert(slot);
             }
         }
-        shares.extend(here.filter(|_| !own.is_empty()).map(|here| (here, own)));
-        Some(shares)
+        assignments.extend(local.filter(|_| !local_slots.is_empty()).map(|local| (local, local_slots)));
+        Some(assignments)
     }
 }
 
 impl Operation for CountOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        cx.deadline = cx.env.timers.scans.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
         self.advance(cx)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        let is_answered =
-            |(node, round, _): &mut (NodeId, u8, _)| *node == response.from && response.is_of(*round);
-        let answered: Vec<_> = self.asked.extract_if(.., is_answered).collect();
-        if answered.is_empty() {
+        let is_match =
+            |(node, round, _): &mut (NodeId, u8, _)| *node == response.from && response.applies_to(*round);
+        let completed: Vec<_> = self.outstanding.extract_if(.., is_match).collect();
+        if completed.is_empty() {
             return Action::Wait;
         }
         if let Content::Counted(counts) = response.content {
@@ -113,7 +113,7 @@ impl Operation for CountOp {
             }
             self.counts.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
         } else {
-            answered.iter().for_each(|(.., slots)| self.left.add(slots));
+            completed.iter().for_each(|(.., slots)| self.remaining.union_with(slots));
             self.failed.push(response.from);
         }
         self.advance(cx)

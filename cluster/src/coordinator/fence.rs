@@ -16,29 +16,29 @@ use crate::ring::Ring;
 use crate::time::MonoMicros;
 
 /// The delay before an announcement that could not be sent is retried.
-const TRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// See the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Routing {
     /// Every operation in flight began in this epoch or a later one.
-    routed: u64,
+    routed_epoch: u64,
     /// The number of the last operation that began before the current epoch.
-    last_before: u32,
+    last_old_operation: u32,
     /// The peers to which `routed_epoch` has yet to be announced, and the time of the next attempt.
-    untold: Vec<NodeId>,
-    try_at: MonoMicros,
+    unannounced: Vec<NodeId>,
+    retry_at: MonoMicros,
     /// The epochs that peer workers have announced, sorted by the link that carries their requests.
-    told: Vec<(LinkId, u64)>,
+    announced: Vec<(LinkId, u64)>,
 }
 
 impl Coordinator {
     /// Resumes at `epoch` after a restart: routes by its plan, and restores the fence against earlier epochs
     /// that the previous process may have set. Must be called before any link is up.
-    pub fn begin_at(&mut self, epoch: u64) {
+    pub fn resume_at_epoch(&mut self, epoch: u64) {
         // No epoch precedes the first, so there is nothing to fence.
         (self.env.epoch, self.env.fence) = (epoch, if epoch > 1 { epoch } else { 0 });
-        self.routing = Routing { routed: epoch, ..Routing::default() };
+        self.routing = Routing { routed_epoch: epoch, ..Routing::default() };
     }
 
     /// Installs a new ring, whose routing has applied since the epoch `routed_since`. Operations in flight
@@ -49,7 +49,7 @@ impl Coordinator {
         if routed_since > self.env.epoch {
             self.env.former_ring = Some(former);
             self.env.epoch = routed_since;
-            self.routing.last_before = self.operations.last_number();
+            self.routing.last_old_operation = self.operations.last_number();
         }
     }
 
@@ -59,8 +59,9 @@ impl Coordinator {
     /// `is_forced`, only local operations are considered. Also returns `false` while this node holds an
     /// intent from before `epoch`, because new replicas copy rows, not intents.
     pub fn fence(&mut self, epoch: u64, is_forced: bool) -> bool {
-        let Routing { routed, told, .. } = &self.routing;
-        if *routed < epoch || (!is_forced && told.iter().any(|&(_, told)| told < epoch)) {
+        let Routing { routed_epoch, announced, .. } = &self.routing;
+        if *routed_epoch < epoch || (!is_forced && announced.iter().any(|&(_, announced)| announced < epoch))
+        {
             return false;
         }
         self.env.fence = self.env.fence.max(epoch);
@@ -72,65 +73,70 @@ impl Coordinator {
 
     /// Forgets `link`, an inbound link that the peer has closed.
     pub fn link_closed(&mut self, link: LinkId) {
-        self.routing.told.retain(|&(known, _)| known != link);
+        self.routing.announced.retain(|&(known_link, _)| known_link != link);
     }
 
     /// Records that the worker at the other end of `link` is routed by `epoch`.
-    pub(super) fn told_routed(&mut self, link: LinkId, epoch: u64) {
-        let told = &mut self.routing.told;
-        match told.binary_search_by_key(&link, |&(known, _)| known) {
-            Ok(at) => drop(told.get_mut(at).map(|(_, told)| *told = epoch.max(*told))),
-            Err(at) => told.insert(at, (link, epoch)),
+    pub(super) fn record_peer_epoch(&mut self, link: LinkId, epoch: u64) {
+        let announced = &mut self.routing.announced;
+        match announced.binary_search_by_key(&link, |&(known_link, _)| known_link) {
+            Ok(at) => drop(announced.get_mut(at).map(|(_, announced)| *announced = epoch.max(*announced))),
+            Err(at) => announced.insert(at, (link, epoch)),
         }
     }
 
     /// Announces the current epoch to peers once all operations of earlier epochs have ended.
-    pub(super) fn tell_routed(&mut self, shell: &mut dyn Shell, now: MonoMicros) {
-        let (epoch, Routing { routed, last_before, .. }) = (self.env.epoch, &self.routing);
-        let (routed, last_before) = (*routed, *last_before);
-        if routed == epoch && self.routing.untold.is_empty() {
+    pub(super) fn announce_epoch(&mut self, shell: &mut dyn Shell, now: MonoMicros) {
+        let (epoch, Routing { routed_epoch, last_old_operation, .. }) = (self.env.epoch, &self.routing);
+        let (routed_epoch, last_old_operation) = (*routed_epoch, *last_old_operation);
+        if routed_epoch == epoch && self.routing.unannounced.is_empty() {
             return;
         }
-        self.routing.try_at = now + TRY_AFTER;
-        if routed < epoch && !self.operations.is_any_as_old_as(last_before) {
-            self.routing.routed = epoch;
-            self.routing.untold.clone_from(&self.env.peers.linked);
+        self.routing.retry_at = now + RETRY_DELAY;
+        if routed_epoch < epoch && !self.operations.has_any_up_to(last_old_operation) {
+            self.routing.routed_epoch = epoch;
+            self.routing.unannounced.clone_from(&self.env.peers.linked);
         }
-        if !self.routing.untold.is_empty() {
-            let message = Message::Routed { epoch: self.routing.routed };
-            self.routing.untold.retain(|&peer| !shell.send(peer, &message));
+        if !self.routing.unannounced.is_empty() {
+            let message = Message::RoutingEpoch { epoch: self.routing.routed_epoch };
+            self.routing.unannounced.retain(|&peer| !shell.send(peer, &message));
         }
     }
 
     /// The time of the next announcement attempt, if one is pending.
-    pub(super) fn next_telling(&self) -> Option<MonoMicros> {
-        let Routing { routed, untold, try_at, .. } = &self.routing;
-        (*routed < self.env.epoch || !untold.is_empty()).then_some(*try_at)
+    pub(super) fn next_announcement(&self) -> Option<MonoMicros> {
+        let Routing { routed_epoch, unannounced, retry_at, .. } = &self.routing;
+        (*routed_epoch < self.env.epoch || !unannounced.is_empty()).then_some(*retry_at)
     }
 
     /// Announces the epoch on a new link to `peer`, before any request is sent on it.
-    pub(super) fn greet(&mut self, shell: &mut dyn Shell, peer: NodeId) {
-        let message = Message::Routed { epoch: self.routing.routed };
+    pub(super) fn announce_epoch_to(&mut self, shell: &mut dyn Shell, peer: NodeId) {
+        let message = Message::RoutingEpoch { epoch: self.routing.routed_epoch };
         if self.env.epoch > 0 && !shell.send(peer, &message) {
-            self.routing.untold.push(peer);
+            self.routing.unannounced.push(peer);
         }
     }
 
-    pub(super) fn forget_to_tell(&mut self, peer: NodeId) {
-        self.routing.untold.retain(|&untold| untold != peer);
+    pub(super) fn cancel_announcement(&mut self, peer: NodeId) {
+        self.routing.unannounced.retain(|&unannounced| unannounced != peer);
     }
 
     /// Whether the fence rejects the requests that arrive on `link`.
-    pub(super) fn is_fenced_off(&self, link: LinkId) -> bool {
-        let (told, fence) = (&self.routing.told, &self.env.fence);
-        let told = || told.binary_search_by_key(&link, |&(known, _)| known).ok().and_then(|at| told.get(at));
-        *fence > 0 && told().is_none_or(|(_, told)| told < fence)
+    pub(super) fn is_fenced(&self, link: LinkId) -> bool {
+        let (announced, fence) = (&self.routing.announced, &self.env.fence);
+        let announced = || {
+            announced
+                .binary_search_by_key(&link, |&(known_link, _)| known_link)
+                .ok()
+                .and_then(|at| announced.get(at))
+        };
+        *fence > 0 && announced().is_none_or(|(_, announced)| announced < fence)
     }
 
     /// Rejects a request that was routed by an outdated plan.
-    pub(super) fn turn_down(&mut self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
-        self.env.statistics.fenced_off += 1;
-        if let Some(request) = message.question().filter(|request| *request != RequestId::NONE) {
+    pub(super) fn reject_fenced(&mut self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
+        self.env.statistics.fenced_requests += 1;
+        if let Some(request) = message.request_id().filter(|request| *request != RequestId::NONE) {
             shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
         }
     }

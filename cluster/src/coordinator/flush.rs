@@ -15,8 +15,8 @@ use gyre_storage::Version;
 
 use super::Coordinator;
 use super::context::Context;
-use super::kept::NO_KEY;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::rmw_buf::NO_KEY;
 use super::shell::{Shell, Tag, Ticket};
 use crate::level::{Consistency, Level};
 use crate::message::Message;
@@ -40,10 +40,10 @@ impl Coordinator {
         let flush = FlushOp {
             databases,
             level,
-            round: CLOCKS,
+            round: READING_CLOCKS,
             needed: 0,
             members: Vec::new(),
-            horizon: Version::ZERO,
+            flush_version: Version::ZERO,
             replicas: 0,
             is_finished: false,
         };
@@ -52,14 +52,14 @@ impl Coordinator {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MemberAnswer {
-    Awaited,
+enum MemberProgress {
+    Pending,
     Done,
     Failed,
 }
 
-const CLOCKS: u8 = 1;
-const HORIZON: u8 = 2;
+const READING_CLOCKS: u8 = 1;
+const FLUSHING: u8 = 2;
 
 #[derive(Debug)]
 pub(crate) struct FlushOp {
@@ -67,8 +67,8 @@ pub(crate) struct FlushOp {
     level: Consistency,
     round: u8,
     needed: usize,
-    members: Vec<(NodeId, MemberAnswer)>,
-    horizon: Version,
+    members: Vec<(NodeId, MemberProgress)>,
+    flush_version: Version,
     /// How many replicas each slot has.
     replicas: usize,
     /// The client has its reply, and the remaining acknowledgments are counted for `WAIT`.
@@ -79,113 +79,118 @@ impl FlushOp {
     /// How many replicas of every slot have the flush version, assuming that all members without it share a
     /// slot. `None` before it is sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
-        let missing = self.members.len() - self.count(MemberAnswer::Done);
-        (self.round == HORIZON).then(|| self.replicas.saturating_sub(missing))
+        let missing = self.members.len() - self.count(MemberProgress::Done);
+        (self.round == FLUSHING).then(|| self.replicas.saturating_sub(missing))
     }
 
     /// Advances as far as the replies allow.
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.round == CLOCKS {
-            if self.count(MemberAnswer::Awaited) > 0 {
+        if self.round == READING_CLOCKS {
+            if self.count(MemberProgress::Pending) > 0 {
                 return Action::Wait;
             }
-            let alive = self.count(MemberAnswer::Done);
+            let alive = self.count(MemberProgress::Done);
             if alive < self.needed {
                 // A write versioned by an unread clock may have reached a quorum and be later than the flush
                 // version.
                 return Action::fail(Failure::Unavailable { needed: self.needed, alive });
             }
-            self.send_horizon(cx);
+            self.send_flush_version(cx);
         }
-        let (done, awaited) = (self.count(MemberAnswer::Done), self.count(MemberAnswer::Awaited));
-        let is_own =
-            |(node, answer): &(NodeId, MemberAnswer)| cx.is_self(*node) && *answer == MemberAnswer::Awaited;
+        let (done, pending) = (self.count(MemberProgress::Done), self.count(MemberProgress::Pending));
+        let is_local_pending = |(node, progress): &(NodeId, MemberProgress)| {
+            cx.is_self(*node) && *progress == MemberProgress::Pending
+        };
         if self.is_finished {
-            self.linger(cx)
-        } else if done >= self.needed && !self.members.iter().any(is_own) {
+            self.advance_background(cx)
+        } else if done >= self.needed && !self.members.iter().any(is_local_pending) {
             self.is_finished = true;
-            Action::Linger(Some(Outcome::Written(self.horizon)))
-        } else if done + awaited < self.needed {
+            Action::Background(Some(Outcome::Written(self.flush_version)))
+        } else if done + pending < self.needed {
             Action::time_out(self.needed, done)
         } else {
             Action::Wait
         }
     }
 
-    fn send_horizon(&mut self, cx: &mut Context<'_>) {
-        self.round = HORIZON;
+    fn send_flush_version(&mut self, cx: &mut Context<'_>) {
+        self.round = FLUSHING;
         // Reading a clock is fast, but storing a flush version may be slow.
-        cx.deadline = cx.env.timers.scans.begin(cx.now.mono, cx.op);
-        let (databases, version, request) = (self.databases, cx.env.stamp(cx.now), cx.op.request(HORIZON));
-        self.horizon = version;
-        for (node, answer) in &mut self.members {
+        cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
+        let (databases, version, request) = (self.databases, cx.env.stamp(cx.now), cx.op.request(FLUSHING));
+        self.flush_version = version;
+        for (node, progress) in &mut self.members {
             let is_sent = if cx.is_self(*node) {
-                cx.shell.set_horizon(Ticket::Op(request), databases, version);
+                cx.shell.set_flush_version(Ticket::Op(request), databases, version);
                 true
             } else {
-                cx.send(*node, &Message::Horizon { request, databases, version })
+                cx.send(*node, &Message::Flush { request, databases, version })
             };
-            *answer = if is_sent { MemberAnswer::Awaited } else { MemberAnswer::Failed };
+            *progress = if is_sent { MemberProgress::Pending } else { MemberProgress::Failed };
         }
     }
 
-    fn count(&self, answer: MemberAnswer) -> usize {
-        self.members.iter().filter(|(_, member)| *member == answer).count()
+    fn count(&self, progress: MemberProgress) -> usize {
+        self.members.iter().filter(|(_, member)| *member == progress).count()
     }
 }
 
 impl Operation for FlushOp {
     /// Reads the clocks, unless too few members are alive.
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        if !cx.env.clock.is_settled() {
-            return Action::fail(Failure::ClockUnsettled);
+        if !cx.env.clock.is_trusted() {
+            return Action::fail(Failure::ClockUnverified);
         }
         let ring = cx.env.ring.clone();
         let replicas = ring.replicas_per_slot();
         self.replicas = replicas;
-        let spare = replicas.saturating_sub(self.level.needed(replicas));
-        self.needed = ring.members().len().saturating_sub(spare).max(1);
+        let tolerated_failures = replicas.saturating_sub(self.level.needed(replicas));
+        self.needed = ring.members().len().saturating_sub(tolerated_failures).max(1);
         let alive = ring.members().iter().filter(|&&member| cx.env.is_alive(member)).count();
         if alive < self.needed {
             return Action::fail(Failure::Unavailable { needed: self.needed, alive });
         }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
-        let request = cx.op.request(CLOCKS);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
+        let request = cx.op.request(READING_CLOCKS);
         for &member in ring.members() {
-            let answer = match cx.is_self(member) {
-                true => MemberAnswer::Done,
-                false if cx.send(member, &Message::ClockRead { request }) => MemberAnswer::Awaited,
-                false => MemberAnswer::Failed,
+            let progress = match cx.is_self(member) {
+                true => MemberProgress::Done,
+                false if cx.send(member, &Message::ClockRead { request }) => MemberProgress::Pending,
+                false => MemberProgress::Failed,
             };
-            self.members.push((member, answer));
+            self.members.push((member, progress));
         }
         self.advance(cx)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         let member = self.members.iter_mut().find(|(member, _)| *member == response.from);
-        if let Some((_, answer @ MemberAnswer::Awaited)) = member.filter(|_| response.is_of(self.round)) {
+        if let Some((_, progress @ MemberProgress::Pending)) =
+            member.filter(|_| response.applies_to(self.round))
+        {
             let is_done = matches!(response.content, Content::Clock | Content::Applied);
-            *answer = if is_done { MemberAnswer::Done } else { MemberAnswer::Failed };
+            *progress = if is_done { MemberProgress::Done } else { MemberProgress::Failed };
         }
         self.advance(cx)
     }
 
-    fn linger(&mut self, _: &mut Context<'_>) -> Action {
-        if self.count(MemberAnswer::Awaited) == 0 { Action::Forget } else { Action::Wait }
+    fn advance_background(&mut self, _: &mut Context<'_>) -> Action {
+        if self.count(MemberProgress::Pending) == 0 { Action::Remove } else { Action::Wait }
     }
 
     /// Handles the timeout of a phase. If enough clocks were read, the missing ones must not block the flush:
     /// those nodes are stuck, and the writes that they have versioned meanwhile count as concurrent with it.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
-            return Action::Forget;
+            return Action::Remove;
         }
-        if self.round == HORIZON {
-            return Action::time_out(self.needed, self.count(MemberAnswer::Done));
+        if self.round == FLUSHING {
+            return Action::time_out(self.needed, self.count(MemberProgress::Done));
         }
-        for (_, answer) in self.members.iter_mut().filter(|(_, answer)| *answer == MemberAnswer::Awaited) {
-            *answer = MemberAnswer::Failed;
+        for (_, progress) in
+            self.members.iter_mut().filter(|(_, progress)| *progress == MemberProgress::Pending)
+        {
+            *progress = MemberProgress::Failed;
         }
         self.advance(cx)
     }

@@ -10,32 +10,32 @@ use gyre_storage::{Hlc, UnixMillis};
 
 use super::Coordinator;
 use super::context::{Context, Environment};
-use super::kept::ModifyBuf;
-use super::lead::{Failover, Former};
 use super::operation::{Action, AnyOperation, Content, Operation, Response};
+use super::primary::{Failover, PreviousAttempt};
 use super::replicas::Replicas;
+use super::rmw_buf::RmwBuf;
 use super::shell::Shell;
 use crate::level::Consistency;
 use crate::message::{Levels, Message, Reason, RequestId};
-use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::receipt::Receipt;
+use crate::rmw::Rmw;
 use crate::time::Now;
 
 /// Large values extend the deadline by one millisecond for this many bytes.
-const BYTES_A_MS: u64 = 1_000;
+const BYTES_PER_MS: u64 = 1_000;
 
 /// Larger values are not retained for a retry.
-const KEPT_BYTES_MAX: usize = 64 << 10;
+const RETAINED_BYTES_MAX: usize = 64 << 10;
 
 /// The time after which the coordinator no longer waits for `rmw`, forwarded at `now`, with an allowance
 /// for any member's clock drift. It must not be earlier: a primary that is merely busy must not reject a
 /// request that is still awaited.
-pub(crate) fn deadline(env: &Environment, now: Now, modify: &Modify<'_>) -> UnixMillis {
-    let patience_ms = u64::try_from(env.timers.forwards.delay.as_millis()).unwrap_or(u64::MAX);
-    let long_ms = modify.value_len() as u64 / BYTES_A_MS;
-    let wait_ms = patience_ms.saturating_add(env.clock.drift_ms_max()).saturating_add(long_ms);
+pub(crate) fn deadline(env: &Environment, now: Now, rmw: &Rmw<'_>) -> UnixMillis {
+    let timeout_ms = u64::try_from(env.timers.forwards.delay.as_millis()).unwrap_or(u64::MAX);
+    let transfer_ms = rmw.value_len() as u64 / BYTES_PER_MS;
+    let wait_ms = timeout_ms.saturating_add(env.clock.drift_ms_max()).saturating_add(transfer_ms);
     UnixMillis(now.wall.0.saturating_add(wait_ms))
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Forwarder {
     pub(crate) node: NodeId,
     pub(crate) deadline: UnixMillis,
     /// When the RMW was requested, by the forwarder's clock.
-    pub(crate) asked_at: Hlc,
+    pub(crate) requested_at: Hlc,
     /// Whether the forwarder repeats the RMW on another replica if this node becomes unresponsive.
     pub(crate) may_fail_over: bool,
 }
@@ -56,13 +56,13 @@ pub(crate) struct ForwardOp {
     primary: NodeId,
     needed: usize,
     /// When the RMW was requested.
-    asked_at: Hlc,
+    requested_at: Hlc,
     /// The request, retained if it may be retried on another node.
-    pub(crate) kept: Option<(ModifyBuf, Levels)>,
+    pub(crate) retained: Option<(RmwBuf, Levels)>,
     /// Whether the primary was informed that the RMW may fail over.
     pub(crate) may_fail_over: bool,
     /// Whether a previous primary may have applied the RMW.
-    may_be_done: bool,
+    may_be_applied: bool,
     /// The receipt that came with the primary's reply.
     pub(crate) receipt: Option<Receipt>,
 }
@@ -73,31 +73,31 @@ impl ForwardOp {
     pub(crate) fn new(
         primary: NodeId,
         needed: usize,
-        asked_at: Hlc,
-        (modify, levels, replicas): (&Modify<'_>, Levels, &Replicas),
-        former: Former,
+        requested_at: Hlc,
+        (rmw, levels, replicas): (&Rmw<'_>, Levels, &Replicas),
+        previous_attempt: PreviousAttempt,
     ) -> ForwardOp {
-        let is_kept = former == Former::Nobody && modify.value_len() <= KEPT_BYTES_MAX;
-        let kept = is_kept.then(|| (ModifyBuf::of(modify), levels));
-        let may_be_done = matches!(former, Former::Silent(_));
+        let is_retained = previous_attempt == PreviousAttempt::None && rmw.value_len() <= RETAINED_BYTES_MAX;
+        let retained = is_retained.then(|| (RmwBuf::of(rmw), levels));
+        let may_be_applied = matches!(previous_attempt, PreviousAttempt::Unresponsive(_));
         // The next primary must be able to determine whether the RMW was applied, which takes a compare-and-set.
-        let may_fail_over = kept.as_ref().is_some_and(|(modify, _)| modify.may_fail_over())
+        let may_fail_over = retained.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
             && levels.read.min(levels.write) >= Consistency::Quorum
             && replicas.has_live_majority();
-        ForwardOp { primary, needed, asked_at, kept, may_fail_over, may_be_done, receipt: None }
+        ForwardOp { primary, needed, requested_at, retained, may_fail_over, may_be_applied, receipt: None }
     }
 
     /// Fails the operation after the current primary has rejected it for `reason`.
     fn fail(&self, reason: Reason) -> Action {
-        if self.may_be_done {
+        if self.may_be_applied {
             Action::time_out(self.needed, 0)
         } else {
             Action::fail(failure(reason, self.needed))
         }
     }
 
-    fn may_be_taken_over(&self) -> bool {
-        self.may_fail_over && self.kept.is_some()
+    fn can_retry_elsewhere(&self) -> bool {
+        self.may_fail_over && self.retained.is_some()
     }
 }
 
@@ -105,20 +105,22 @@ impl Operation for ForwardOp {
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         match response.content {
             _ if response.from != self.primary => Action::Wait,
-            Content::Modified(Ok(reply), receipt) => {
+            Content::RmwResult(Ok(reply), receipt) => {
                 self.receipt = receipt;
                 Action::Finish(Outcome::Modified(reply))
             }
-            Content::Modified(Err(refusal), _) => Action::Finish(Outcome::Refused(refusal)),
-            Content::Refused(Reason::NotReplica) if self.kept.is_some() => {
-                Action::Lead(Former::Refused(self.primary))
+            Content::RmwResult(Err(error), _) => Action::Finish(Outcome::Rejected(error)),
+            Content::Failed(Reason::NotReplica) if self.retained.is_some() => {
+                Action::Reroute(PreviousAttempt::Rejected(self.primary))
             }
-            Content::Refused(reason) => self.fail(reason),
-            Content::Lost if self.may_be_taken_over() => Action::Lead(Former::Silent(Failover {
-                former_primary: self.primary,
-                asked_at: self.asked_at,
-            })),
-            Content::Lost => self.on_deadline(cx),
+            Content::Failed(reason) => self.fail(reason),
+            Content::PeerLost if self.can_retry_elsewhere() => {
+                Action::Reroute(PreviousAttempt::Unresponsive(Failover {
+                    former_primary: self.primary,
+                    requested_at: self.requested_at,
+                }))
+            }
+            Content::PeerLost => self.on_deadline(cx),
             _ => Action::Wait,
         }
     }
@@ -138,47 +140,51 @@ impl Coordinator {
                 && let AnyOperation::Forward(forward) = &mut in_flight.operation
                 && forward.primary == peer
             {
-                forward.kept = None;
+                forward.retained = None;
             }
         }
     }
 
     /// Handles a graceful shutdown of the link by `peer`, which guarantees that it has not started any
     /// unanswered request.
-    pub fn peer_closes(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
+    pub fn peer_closing(&mut self, shell: &mut dyn Shell, now: Now, peer: NodeId) {
         for op in self.operations.ids() {
-            let is_there = self.operations.get(op).is_some_and(
+            let is_forwarded_to_peer = self.operations.get(op).is_some_and(
                 |in_flight| matches!(&in_flight.operation, AnyOperation::Forward(op) if op.primary == peer),
             );
-            if is_there {
-                let content = Content::Refused(Reason::NotReplica);
-                let refused = Response { from: peer, round: 0, content };
-                self.drive(shell, now, op, |operation, cx| operation.on_response(cx, refused));
+            if is_forwarded_to_peer {
+                let content = Content::Failed(Reason::NotReplica);
+                let rejection = Response { from: peer, round: 0, content };
+                self.drive(shell, now, op, |operation, cx| operation.on_response(cx, rejection));
             }
         }
     }
 }
 
 /// The primary's reply to the node that forwarded an RMW.
-pub(crate) fn answer(request: RequestId, outcome: Outcome, receipt: Option<Receipt>) -> Message<'static> {
+pub(crate) fn reply_message(
+    request: RequestId,
+    outcome: Outcome,
+    receipt: Option<Receipt>,
+) -> Message<'static> {
     let byte = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     let reason = match outcome {
-        Outcome::Modified(reply) => return Message::Modified { request, receipt, result: Ok(reply) },
-        Outcome::Refused(refusal) => return Message::Modified { request, receipt, result: Err(refusal) },
+        Outcome::Modified(reply) => return Message::RmwResult { request, receipt, result: Ok(reply) },
+        Outcome::Rejected(error) => return Message::RmwResult { request, receipt, result: Err(error) },
         Outcome::Failed(Failure::Unavailable { needed, alive }) => {
             Reason::Unavailable { needed: byte(needed), alive: byte(alive) }
         }
-        Outcome::Failed(Failure::DiskFull { needed, taking }) => {
-            Reason::DiskFull { needed: byte(needed), taking: byte(taking) }
+        Outcome::Failed(Failure::DiskFull { needed, with_space }) => {
+            Reason::DiskFull { needed: byte(needed), with_space: byte(with_space) }
         }
         Outcome::Failed(Failure::Timeout { needed, acked }) => {
             Reason::Timeout { needed: byte(needed), acked: byte(acked) }
         }
         Outcome::Failed(Failure::Overloaded) => Reason::Overloaded,
-        Outcome::Failed(Failure::Large) => Reason::Large,
+        Outcome::Failed(Failure::LargeCollection) => Reason::LargeCollection,
         Outcome::Failed(Failure::InDoubt) => Reason::InDoubt,
         // Nothing was applied, and the condition is transient.
-        Outcome::Failed(Failure::ClockUnsettled | Failure::NobodyLeads) => Reason::NotReplica,
+        Outcome::Failed(Failure::ClockUnverified | Failure::NoPrimary) => Reason::NotReplica,
         other => unreachable!("a read-modify-write does not end in {other:?}"),
     };
     Message::Failed { request, reason }
@@ -189,14 +195,14 @@ fn failure(reason: Reason, needed: usize) -> Failure {
     match reason {
         Reason::Storage => Failure::Timeout { needed, acked: 0 },
         Reason::Overloaded => Failure::Overloaded,
-        Reason::Large => Failure::Large,
+        Reason::LargeCollection => Failure::LargeCollection,
         Reason::InDoubt => Failure::InDoubt,
-        Reason::NotReplica | Reason::Busy => Failure::NobodyLeads,
+        Reason::NotReplica | Reason::Busy => Failure::NoPrimary,
         Reason::Unavailable { needed, alive } => {
             Failure::Unavailable { needed: needed.into(), alive: alive.into() }
         }
-        Reason::DiskFull { needed, taking } => {
-            Failure::DiskFull { needed: needed.into(), taking: taking.into() }
+        Reason::DiskFull { needed, with_space } => {
+            Failure::DiskFull { needed: needed.into(), with_space: with_space.into() }
         }
         Reason::Timeout { needed, acked } => Failure::Timeout { needed: needed.into(), acked: acked.into() },
     }

@@ -1,7 +1,7 @@
 //! Hot key detection for one worker: a Space-Saving sketch (Metwally, Agrawal, El Abbadi 2005) per time
 //! window.
 //!
-//! One request in [`SAMPLED`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces the
+//! One request in [`SAMPLE_RATIO`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces the
 //! least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. Unlike in the
 //! paper, the reported count excludes the inherited weight, so it is never an overestimate.
 
@@ -14,7 +14,7 @@ use crate::key::KeyBuf;
 use crate::time::MonoMicros;
 
 /// The sampling ratio: one request in this many is counted. Must be a power of two.
-const SAMPLED: u64 = 16;
+const SAMPLE_RATIO: u64 = 16;
 const KEYS_MAX: usize = 128;
 /// The length of a window.
 const WINDOW: Duration = Duration::from_secs(10);
@@ -32,16 +32,16 @@ pub struct HotKey {
 #[derive(Debug, Default)]
 pub(crate) struct HotKeys {
     /// The counts of the current window.
-    now: Vec<Counted>,
-    begun: MonoMicros,
+    current: Vec<TrackedKey>,
+    window_start: MonoMicros,
     /// The counts of the previous window, and its duration.
-    last: Vec<Counted>,
-    lasted: Duration,
+    previous: Vec<TrackedKey>,
+    previous_duration: Duration,
     random: u64,
 }
 
 #[derive(Debug)]
-struct Counted {
+struct TrackedKey {
     hash: u64,
     key: KeyBuf,
     reads: u32,
@@ -53,65 +53,70 @@ struct Counted {
 impl HotKeys {
     /// Samples a client's read or write of `key`.
     #[inline]
-    pub(crate) fn note(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
+    pub(crate) fn sample(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
         // Knuth's linear congruential generator. Only the upper bits are sufficiently random.
         self.random =
             self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        if self.random >> 32 & (SAMPLED - 1) == 0 {
+        if self.random >> 32 & (SAMPLE_RATIO - 1) == 0 {
             self.count(now, key, is_write);
         }
     }
 
     #[cold]
     fn count(&mut self, now: MonoMicros, key: KeyRef<'_>, is_write: bool) {
-        self.pass(now);
+        self.rotate_window(now);
         let hash = key.hash64();
-        let known = self.now.iter().position(|counted| counted.hash == hash);
+        let known = self.current.iter().position(|tracked| tracked.hash == hash);
         let index = known.unwrap_or_else(|| {
-            let rarest = self.now.iter().enumerate().min_by_key(|(_, counted)| counted.weight);
-            let rarest =
-                rarest.filter(|_| self.now.len() >= KEYS_MAX).map(|(index, counted)| (index, counted.weight));
+            let rarest = self.current.iter().enumerate().min_by_key(|(_, tracked)| tracked.weight);
+            let rarest = rarest
+                .filter(|_| self.current.len() >= KEYS_MAX)
+                .map(|(index, tracked)| (index, tracked.weight));
             let weight = rarest.map_or(0, |(_, weight)| weight);
-            let new = Counted { hash, key: KeyBuf::of(key), reads: 0, writes: 0, weight };
-            match rarest.and_then(|(index, _)| Some((index, self.now.get_mut(index)?))) {
-                Some((index, place)) => {
-                    *place = new;
+            let new = TrackedKey { hash, key: KeyBuf::of(key), reads: 0, writes: 0, weight };
+            match rarest.and_then(|(index, _)| Some((index, self.current.get_mut(index)?))) {
+                Some((index, entry)) => {
+                    *entry = new;
                     index
                 }
                 None => {
-                    self.now.push(new);
-                    self.now.len() - 1
+                    self.current.push(new);
+                    self.current.len() - 1
                 }
             }
         });
-        if let Some(counted) = self.now.get_mut(index) {
-            counted.weight += 1;
-            counted.reads += u32::from(!is_write);
-            counted.writes += u32::from(is_write);
+        if let Some(tracked) = self.current.get_mut(index) {
+            tracked.weight += 1;
+            tracked.reads += u32::from(!is_write);
+            tracked.writes += u32::from(is_write);
         }
     }
 
-    fn pass(&mut self, now: MonoMicros) {
-        let lasted = now.since(self.begun);
-        if lasted >= WINDOW {
-            (self.last, self.lasted, self.begun) = (std::mem::take(&mut self.now), lasted, now);
+    fn rotate_window(&mut self, now: MonoMicros) {
+        let elapsed = now.since(self.window_start);
+        if elapsed >= WINDOW {
+            (self.previous, self.previous_duration, self.window_start) =
+                (std::mem::take(&mut self.current), elapsed, now);
         }
     }
 
     /// The keys of the previous window, or of the current one if the previous one is empty, in no particular
     /// order.
-    fn show(&mut self, now: MonoMicros) -> Vec<HotKey> {
-        self.pass(now);
-        let (counted, lasted) =
-            if self.last.is_empty() { (&self.now, now.since(self.begun)) } else { (&self.last, self.lasted) };
-        // The first second has too few samples to extrapolate from.
-        let lasted_ms = u64::try_from(lasted.as_millis()).unwrap_or(u64::MAX).max(1_000);
-        let rate = |count: u32| u64::from(count) * SAMPLED * 1_000 / lasted_ms;
-        let hot = |counted: &Counted| {
-            let KeyRef { db, key, .. } = counted.key.key();
-            HotKey { db, key: key.to_vec(), reads: rate(counted.reads), writes: rate(counted.writes) }
+    fn snapshot(&mut self, now: MonoMicros) -> Vec<HotKey> {
+        self.rotate_window(now);
+        let (tracked, elapsed) = if self.previous.is_empty() {
+            (&self.current, now.since(self.window_start))
+        } else {
+            (&self.previous, self.previous_duration)
         };
-        counted.iter().map(hot).collect()
+        // The first second has too few samples to extrapolate from.
+        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1_000);
+        let rate = |count: u32| u64::from(count) * SAMPLE_RATIO * 1_000 / elapsed_ms;
+        let hot = |tracked: &TrackedKey| {
+            let KeyRef { db, key, .. } = tracked.key.key();
+            HotKey { db, key: key.to_vec(), reads: rate(tracked.reads), writes: rate(tracked.writes) }
+        };
+        tracked.iter().map(hot).collect()
     }
 }
 
@@ -119,7 +124,7 @@ impl Coordinator {
     /// The keys that this worker's clients accessed most in roughly the last ten seconds. May include keys
     /// that are not hot.
     pub fn hot_keys(&mut self, now: MonoMicros) -> Vec<HotKey> {
-        self.hot.show(now)
+        self.hot.snapshot(now)
     }
 }
 
@@ -128,14 +133,14 @@ mod tests {
     use super::*;
 
     /// Every tenth request reads one hot key and every twentieth writes another. All other keys occur once.
-    fn ask(hot: &mut HotKeys, from: MonoMicros, requests: u64) {
+    fn send_requests(hot: &mut HotKeys, from: MonoMicros, requests: u64) {
         for number in 0..requests {
             let name = match number % 20 {
                 0 | 10 => "read".to_string(),
                 5 => "written".to_string(),
                 _ => format!("once:{number}"),
             };
-            hot.note(MonoMicros(from.0 + number * 10), KeyRef::new(3, name.as_bytes()), number % 20 == 5);
+            hot.sample(MonoMicros(from.0 + number * 10), KeyRef::new(3, name.as_bytes()), number % 20 == 5);
         }
     }
 
@@ -143,8 +148,8 @@ mod tests {
     fn the_hottest_keys_are_found_among_many() {
         let mut hot = HotKeys::default();
         // 100,000 requests per second for ten seconds.
-        ask(&mut hot, MonoMicros(0), 1_000_000);
-        let mut keys = hot.show(MonoMicros(10_000_000));
+        send_requests(&mut hot, MonoMicros(0), 1_000_000);
+        let mut keys = hot.snapshot(MonoMicros(10_000_000));
         keys.sort_by_key(|key| std::cmp::Reverse(key.reads + key.writes));
         assert_eq!((keys[0].db, &keys[0].key[..], &keys[1].key[..]), (3, &b"read"[..], &b"written"[..]));
         assert!((8_000..12_000).contains(&keys[0].reads) && keys[0].writes == 0, "{:?}", keys[0]);
@@ -153,11 +158,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_is_forgotten() {
+    fn counts_expire_after_two_windows() {
         let mut hot = HotKeys::default();
-        ask(&mut hot, MonoMicros(0), 1_000);
-        assert!(!hot.show(MonoMicros(9_000_000)).is_empty());
-        assert!(!hot.show(MonoMicros(10_000_000)).is_empty());
-        assert!(hot.show(MonoMicros(20_000_000)).is_empty());
+        send_requests(&mut hot, MonoMicros(0), 1_000);
+        assert!(!hot.snapshot(MonoMicros(9_000_000)).is_empty());
+        assert!(!hot.snapshot(MonoMicros(10_000_000)).is_empty());
+        assert!(hot.snapshot(MonoMicros(20_000_000)).is_empty());
     }
 }

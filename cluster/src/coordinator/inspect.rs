@@ -5,7 +5,7 @@ use gyre_storage::KeyRef;
 use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
-use super::shell::{Shell, Tag, Wanted};
+use super::shell::{ReadMode, Shell, Tag};
 use crate::level::{Consistency, Quorums};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -23,47 +23,47 @@ impl Coordinator {
 #[derive(Debug, Default)]
 pub(crate) struct InspectOp {
     /// Each replica's state; `None` while its reply is outstanding.
-    answers: Vec<(NodeId, Option<ReplicaState>)>,
+    states: Vec<(NodeId, Option<ReplicaState>)>,
 }
 
 impl InspectOp {
     /// Ends once every replica has replied or failed.
     fn advance(&mut self) -> Action {
-        if self.answers.iter().any(|(_, answer)| answer.is_none()) {
+        if self.states.iter().any(|(_, state)| state.is_none()) {
             return Action::Wait;
         }
-        let answers = self.answers.drain(..).filter_map(|(node, answer)| Some((node, answer?)));
-        Action::Finish(Outcome::Replicas(answers.collect()))
+        let states = self.states.drain(..).filter_map(|(node, state)| Some((node, state?)));
+        Action::Finish(Outcome::Replicas(states.collect()))
     }
 }
 
 impl Operation for InspectOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        if !cx.env.clock.is_settled() {
-            return Action::fail(Failure::ClockUnsettled);
+        if !cx.env.clock.is_trusted() {
+            return Action::fail(Failure::ClockUnverified);
         }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request, level) = (cx.key, cx.op.request(0), Consistency::One.into());
-        let replicas = cx.env.replicas(key, Quorums::Strict).with_full();
+        let replicas = cx.env.replicas(key, Quorums::Strict).with_full_owners();
         for (index, node) in replicas.iter() {
-            let answer = if cx.is_self(node) {
-                cx.read_here(0, Wanted::Record, level).map(ReplicaState::Holds)
+            let state = if cx.is_self(node) {
+                cx.read_local(0, ReadMode::Record, level).map(ReplicaState::Record)
             } else if cx.send(node, &Message::Read { request, level, key }) {
                 None
             } else {
-                Some(ReplicaState::Silent)
+                Some(ReplicaState::Unresponsive)
             };
-            self.answers.push((replicas.owner(index), answer));
+            self.states.push((replicas.owner(index), state));
         }
         self.advance()
     }
 
     fn on_response(&mut self, _: &mut Context<'_>, response: Response) -> Action {
-        let replica = self.answers.iter_mut().find(|(replica, _)| *replica == response.from);
-        if let Some((_, answer @ None)) = replica {
-            *answer = Some(match response.content {
-                Content::Found(record) => ReplicaState::Holds(record),
-                _ => ReplicaState::Silent,
+        let replica = self.states.iter_mut().find(|(replica, _)| *replica == response.from);
+        if let Some((_, state @ None)) = replica {
+            *state = Some(match response.content {
+                Content::Found(record) => ReplicaState::Record(record),
+                _ => ReplicaState::Unresponsive,
             });
         }
         self.advance()
@@ -71,8 +71,8 @@ impl Operation for InspectOp {
 
     /// Ends with the replies received so far.
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        for (_, answer) in &mut self.answers {
-            answer.get_or_insert(ReplicaState::Silent);
+        for (_, state) in &mut self.states {
+            state.get_or_insert(ReplicaState::Unresponsive);
         }
         self.advance()
     }

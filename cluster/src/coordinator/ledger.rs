@@ -117,7 +117,7 @@ impl Coordinator {
             Some((acked, is_open)) => {
                 Receipt { acked: acked.max(receipt.acked), pending: range.filter(|_| is_open) }
             }
-            None => Receipt::settled(receipt.acked),
+            None => Receipt::finalized(receipt.acked),
         }
     }
 
@@ -154,7 +154,7 @@ fn count(operation: &AnyOperation) -> Option<u8> {
 pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option<Receipt> {
     match outcome {
         Outcome::Failed(Failure::Timeout { .. }) => receipt.or(Some(Receipt::UNKNOWN)),
-        Outcome::Failed(_) | Outcome::Refused(_) => None,
+        Outcome::Failed(_) | Outcome::Rejected(_) => None,
         _ => receipt,
     }
 }

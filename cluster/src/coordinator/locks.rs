@@ -6,50 +6,50 @@ use std::collections::VecDeque;
 use gyre_storage::{Hlc, Version};
 
 use crate::node::NodeId;
-use crate::ring::PLACES_MAX;
+use crate::ring::PREFERENCE_LIST_LEN_MAX;
 
 /// A request for a key's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct LockRequest {
     /// The priority; the lowest value wins. Transactions come first, oldest first. Single-key
     /// read-modify-writes (RMWs) follow, ordered by their primary's index in the key's preference list. The
     /// `node` field is the RMW's primary or the transaction's coordinator.
     pub rank: Version,
-    pub waits_for: Waits,
+    pub wait_policy: WaitPolicy,
 }
 
-impl Claim {
+impl LockRequest {
     /// The request of a single-key RMW whose primary `primary` has the index `index` in the key's preference
     /// list.
-    pub(crate) fn of_change(leader: NodeId, place: usize, waits_for: Waits) -> Claim {
-        let place = u64::try_from(place).unwrap_or(u64::MAX).min(PLACES_MAX as u64);
-        let rank = Version { hlc: Hlc(u64::MAX - PLACES_MAX as u64 + place), node: leader.0 };
-        Claim { rank, waits_for }
+    pub(crate) fn for_rmw(primary: NodeId, index: usize, wait_policy: WaitPolicy) -> LockRequest {
+        let index = u64::try_from(index).unwrap_or(u64::MAX).min(PREFERENCE_LIST_LEN_MAX as u64);
+        let rank = Version { hlc: Hlc(u64::MAX - PREFERENCE_LIST_LEN_MAX as u64 + index), node: primary.0 };
+        LockRequest { rank, wait_policy }
     }
 }
 
 /// The holders and waiters behind which a lock request may queue without risking deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Waits {
+pub enum WaitPolicy {
     /// Any: the operation holds no other lock.
-    All,
+    Any,
     /// Only those of equal or lower priority: the operation holds locks on other keys, or its primary holds
     /// this key's lock on other nodes.
-    Later,
+    LowerPriority,
     /// Like `LowerPriority`, and also those of its own primary, which has already released the key for them.
-    LaterOrOwn,
+    LowerPriorityOrSameNode,
 }
 
 /// The result of a [`LockRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lock {
+pub enum LockResult {
     /// The operation now holds the lock.
-    Taken,
+    Acquired,
     /// Another operation holds the lock. The shell calls [`Coordinator::locked`](super::Coordinator::locked)
     /// when it grants the lock, even if the operation has ended by then.
     Queued,
     /// A holder or waiter has higher priority. The request is not queued.
-    Refused,
+    Rejected,
 }
 
 /// A locked key and its FIFO queue of waiters.
@@ -63,32 +63,32 @@ pub struct LockedKey<W> {
 impl<W> LockedKey<W> {
     /// Locks a free key for `request`.
     #[must_use]
-    pub fn new(claim: Claim) -> LockedKey<W> {
-        LockedKey { holder: claim.rank, waiters: VecDeque::new() }
+    pub fn new(request: LockRequest) -> LockedKey<W> {
+        LockedKey { holder: request.rank, waiters: VecDeque::new() }
     }
 
     /// Queues `waiter` if its `request` permits waiting.
-    pub fn queue(&mut self, claim: Claim, waiter: W) -> Lock {
-        let Claim { rank, waits_for } = claim;
+    pub fn queue(&mut self, request: LockRequest, waiter: W) -> LockResult {
+        let LockRequest { rank, wait_policy } = request;
         let mut others = std::iter::once(self.holder).chain(self.waiters.iter().map(|(rank, _)| *rank));
-        let may_wait = match waits_for {
-            Waits::All => true,
-            Waits::Later => others.all(|other| other >= rank),
-            Waits::LaterOrOwn => {
+        let may_wait = match wait_policy {
+            WaitPolicy::Any => true,
+            WaitPolicy::LowerPriority => others.all(|other| other >= rank),
+            WaitPolicy::LowerPriorityOrSameNode => {
                 others.clone().all(|other| other >= rank) || others.all(|other| other.node == rank.node)
             }
         };
         if !may_wait {
-            return Lock::Refused;
+            return LockResult::Rejected;
         }
         self.waiters.push_back((rank, waiter));
-        Lock::Queued
+        LockResult::Queued
     }
 
     /// Releases the lock and grants it to the next waiter, which is returned. Returns `None` if the key is
     /// now free.
     #[must_use]
-    pub fn pass_on(&mut self) -> Option<W> {
+    pub fn release(&mut self) -> Option<W> {
         let (rank, waiter) = self.waiters.pop_front()?;
         self.holder = rank;
         Some(waiter)
@@ -100,36 +100,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_locked_something_else_waits_only_for_those_that_come_after_it() {
-        let claim = |rank, node, waits_for| Claim { rank: Version { hlc: Hlc(rank), node }, waits_for };
-        let mut key = LockedKey::new(claim(5, 1, Waits::All));
-        assert_eq!(key.queue(claim(6, 2, Waits::Later), 'a'), Lock::Refused);
-        assert_eq!(key.queue(claim(6, 2, Waits::LaterOrOwn), 'a'), Lock::Refused);
-        assert_eq!(key.queue(claim(6, 1, Waits::Later), 'a'), Lock::Refused);
+    fn a_holder_of_other_locks_waits_only_behind_lower_priorities() {
+        let request =
+            |rank, node, wait_policy| LockRequest { rank: Version { hlc: Hlc(rank), node }, wait_policy };
+        let mut key = LockedKey::new(request(5, 1, WaitPolicy::Any));
+        assert_eq!(key.queue(request(6, 2, WaitPolicy::LowerPriority), 'a'), LockResult::Rejected);
+        assert_eq!(key.queue(request(6, 2, WaitPolicy::LowerPriorityOrSameNode), 'a'), LockResult::Rejected);
+        assert_eq!(key.queue(request(6, 1, WaitPolicy::LowerPriority), 'a'), LockResult::Rejected);
         assert_eq!(
-            key.queue(claim(6, 1, Waits::LaterOrOwn), 'b'),
-            Lock::Queued,
+            key.queue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
+            LockResult::Queued,
             "its primary has already released the key"
         );
-        assert_eq!(key.queue(claim(7, 2, Waits::All), 'c'), Lock::Queued, "it holds no other lock");
         assert_eq!(
-            key.queue(claim(8, 1, Waits::LaterOrOwn), 'd'),
-            Lock::Refused,
+            key.queue(request(7, 2, WaitPolicy::Any), 'c'),
+            LockResult::Queued,
+            "it holds no other lock"
+        );
+        assert_eq!(
+            key.queue(request(8, 1, WaitPolicy::LowerPriorityOrSameNode), 'd'),
+            LockResult::Rejected,
             "a request of another primary is queued"
         );
-        assert_eq!(key.queue(claim(4, 2, Waits::Later), 'd'), Lock::Queued);
-        assert_eq!(key.queue(claim(5, 1, Waits::Later), 'e'), Lock::Refused, "a request of higher priority is queued");
+        assert_eq!(key.queue(request(4, 2, WaitPolicy::LowerPriority), 'd'), LockResult::Queued);
         assert_eq!(
-            [key.pass_on(), key.pass_on(), key.pass_on(), key.pass_on()],
+            key.queue(request(5, 1, WaitPolicy::LowerPriority), 'e'),
+            LockResult::Rejected,
+            "a request of higher priority is queued"
+        );
+        assert_eq!(
+            [key.release(), key.release(), key.release(), key.release()],
             [Some('b'), Some('c'), Some('d'), None]
         );
-        assert_eq!(key.queue(claim(4, 2, Waits::Later), 'f'), Lock::Queued, "no request of higher priority remains");
+        assert_eq!(
+            key.queue(request(4, 2, WaitPolicy::LowerPriority), 'f'),
+            LockResult::Queued,
+            "no request of higher priority remains"
+        );
     }
 
     #[test]
-    fn transactions_come_before_changes_of_single_keys_and_these_by_place() {
-        let rank = |node, place| Claim::of_change(NodeId(node), place, Waits::All).rank;
+    fn transactions_outrank_rmws_which_rank_by_the_index_of_their_primary() {
+        let rank = |node, index| LockRequest::for_rmw(NodeId(node), index, WaitPolicy::Any).rank;
         assert!(Version { hlc: Hlc::from_millis(1 << 44), node: 9 } < rank(3, 0));
-        assert!(rank(3, 0) < rank(2, 1) && rank(3, PLACES_MAX) == rank(3, usize::MAX));
+        assert!(rank(3, 0) < rank(2, 1) && rank(3, PREFERENCE_LIST_LEN_MAX) == rank(3, usize::MAX));
     }
 }

@@ -38,27 +38,27 @@
 //! Every operation ends in exactly one [`Shell::finish`]. Every message carries the sender's clock, which the
 //! link observes ([`HybridClock::observe`]) before it passes the message to the coordinator.
 
-mod accept;
-mod ask;
+mod cas_replica;
 mod context;
 mod count;
 mod fence;
 mod flush;
 mod forward;
+mod hint_holders;
 mod hot;
 mod inspect;
-mod keepers;
-mod kept;
-mod lead;
 mod ledger;
 mod locks;
-mod modify;
 mod operation;
 mod peers;
+mod primary;
 mod read;
 mod replay;
 mod replicas;
 mod restore;
+mod rmw;
+mod rmw_buf;
+mod rpc;
 mod scan;
 mod serve;
 mod shell;
@@ -76,11 +76,11 @@ use gyre_storage::{KeyCount, KeysPage, Record};
 
 pub use context::CoordinatorConfig;
 pub use hot::HotKey;
-pub use locks::{Claim, Lock, LockedKey, Waits};
+pub use locks::{LockRequest, LockResult, LockedKey, WaitPolicy};
 pub use peers::IDLE_TICK;
 pub use scan::PREFIX_END;
-pub use shell::{LinkId, OpId, PeerAnswer, Shell, Tag, Ticket, Wanted};
-pub use statistics::{Ends, OperationClass, Statistics};
+pub use shell::{LinkId, OpId, PeerReplyKind, ReadMode, Shell, Tag, Ticket};
+pub use statistics::{OperationClass, OutcomeCounts, Statistics};
 pub use transaction::TransactionTable;
 
 use context::Environment;
@@ -136,13 +136,15 @@ impl Coordinator {
     ) {
         let (request, content) = match message {
             Message::Applied { request } => (request, Content::Applied),
-            Message::Overtaken { request, by_change } => (request, Content::Overtaken { by_change }),
-            Message::Apart { request } => (request, Content::Apart),
-            Message::Held { request, held } if self.operations.get(OpId::of_request(request).0).is_none() => {
-                shell.send(from, &Message::Settle { request, held, is_decided: false });
+            Message::Superseded { request, by_rmw } => (request, Content::Superseded { by_rmw }),
+            Message::Conflict { request } => (request, Content::Conflict),
+            Message::CasPrepared { request, prepared_id }
+                if self.operations.get(OpId::of_request(request).0).is_none() =>
+            {
+                shell.send(from, &Message::CasDecision { request, prepared_id, is_commit: false });
                 return;
             }
-            Message::Held { request, held } => (request, Content::Held(held)),
+            Message::CasPrepared { request, prepared_id } => (request, Content::CasPrepared(prepared_id)),
             Message::Prepared { request } => (request, Content::Prepared),
             Message::Voted { request, reply } => (request, Content::Voted(reply)),
             // These finish transactions that began under any ring, so no fence applies.
@@ -154,22 +156,22 @@ impl Coordinator {
                 return self.serve_cancel(shell, now, (link, request), transaction);
             }
             Message::Forget { transaction } => return self.serve_forget(shell, now, transaction),
-            Message::HorizonSet { request } => (request, Content::Applied),
+            Message::Flushed { request } => (request, Content::Applied),
             Message::Found { request, record } => (request, Content::Found(record)),
-            Message::Digested { request, digest } => (request, Content::Digested(digest)),
-            Message::Modified { request, receipt, result } => (request, Content::Modified(result, receipt)),
-            Message::Failed { request, reason } => (request, Content::Refused(reason)),
+            Message::DigestReply { request, digest } => (request, Content::DigestReply(digest)),
+            Message::RmwResult { request, receipt, result } => (request, Content::RmwResult(result, receipt)),
+            Message::Failed { request, reason } => (request, Content::Failed(reason)),
             Message::Scanned { request, page } => (request, Content::Scanned(page)),
             Message::Counted { request, counts } => (request, Content::Counted(counts)),
-            Message::Told { request, bytes } => (request, Content::Told(bytes.to_vec())),
+            Message::RpcReply { request, bytes } => (request, Content::RpcReply(bytes.to_vec())),
             Message::ClockReply { request, clock } => {
                 // A clock that is too far ahead is ignored here; the link reports it.
                 let _ = self.env.clock.observe(clock, now.wall);
                 (request, Content::Clock)
             }
-            Message::Underway { request } => return self.moved(request, now.mono),
-            Message::Routed { epoch } => return self.told_routed(link, epoch),
-            other if self.is_fenced_off(link) => return self.turn_down(shell, link, &other),
+            Message::InProgress { request } => return self.extend_deadline(request, now.mono),
+            Message::RoutingEpoch { epoch } => return self.record_peer_epoch(link, epoch),
+            other if self.is_fenced(link) => return self.reject_fenced(shell, link, &other),
             other => return self.serve(shell, now, from, link, other),
         };
         self.deliver(shell, now, from, request, content);
@@ -177,29 +179,29 @@ impl Coordinator {
 
     /// Reports the commit result of the batch that contained the row or flush version of `ticket`.
     pub fn applied(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, stored: Result<(), Reason>) {
-        self.done(shell, now, ticket, stored.map(|()| Content::Applied));
+        self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
     /// Like [`applied`](Coordinator::applied), for a committed string or tombstone that is superseded: an RMW
     /// with a later version, finished or in progress, may have missed it.
-    pub fn applied_behind_change(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
-        self.done(shell, now, ticket, Ok(Content::Overtaken { by_change: true }));
+    pub fn applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
+        self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
     }
 
     /// Delivers a record that [`Shell::read`] could not return immediately; `None` if the store failed.
     pub fn local_record(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, record: Option<Record>) {
-        self.done(shell, now, ticket, record.map(Content::Found).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, ticket, record.map(Content::Found).ok_or(Reason::Storage));
     }
 
     /// Reports that the key passed to [`Shell::read`] has a large collection that is not in memory, and that
     /// the read [does not wait for it to load](gyre_storage::Projection::WholeIfReady).
     pub fn too_large(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
-        self.done(shell, now, ticket, Err(Reason::Large));
+        self.on_store_result(shell, now, ticket, Err(Reason::LargeCollection));
     }
 
     /// Delivers the result of [`Shell::scan`]; `None` if the store failed.
     pub fn scanned(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, page: Option<KeysPage>) {
-        self.done(shell, now, ticket, page.map(Content::Scanned).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, ticket, page.map(Content::Scanned).ok_or(Reason::Storage));
     }
 
     /// Delivers the result of [`Shell::count`], indexed by database number; `None` if the store failed.
@@ -210,25 +212,31 @@ impl Coordinator {
         ticket: Ticket,
         counts: Option<Vec<KeyCount>>,
     ) {
-        self.done(shell, now, ticket, counts.map(Content::Counted).ok_or(Reason::Storage));
+        self.on_store_result(shell, now, ticket, counts.map(Content::Counted).ok_or(Reason::Storage));
     }
 
     /// Dispatches the local store's result for `ticket`.
-    fn done(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, result: Result<Content, Reason>) {
+    fn on_store_result(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        ticket: Ticket,
+        result: Result<Content, Reason>,
+    ) {
         let failure = result.as_ref().err().copied();
-        let content = result.unwrap_or_else(Content::Refused);
+        let content = result.unwrap_or_else(Content::Failed);
         match ticket {
             Ticket::LogDeletion(key) if matches!(failure, Some(Reason::DiskFull { .. })) => {
-                self.env.delete_again(now.mono, key);
+                self.env.retry_deletion(now.mono, key);
             }
-            Ticket::LogDeletion(_) | Ticket::Nobody => {}
+            Ticket::LogDeletion(_) | Ticket::Ignored => {}
             Ticket::Transaction(id) => self.transaction_written(shell, now, id, failure),
-            Ticket::Peer { link, request, answer } => {
-                shell.respond(link, &serve::answer(request, answer, content));
+            Ticket::Peer { link, request, reply_kind } => {
+                shell.respond(link, &serve::reply_message(request, reply_kind, content));
             }
-            Ticket::Accepted { link, request, key_hash } => {
+            Ticket::CasAccepted { link, request, key_hash } => {
                 shell.unlock(key_hash);
-                shell.respond(link, &accept::answer(request, &content));
+                shell.respond(link, &cas_replica::reply_after_write(request, &content));
             }
             Ticket::Op(request) => self.deliver(shell, now, self.env.config.node, request, content),
             Ticket::Versions(request) => {
@@ -263,32 +271,32 @@ impl Coordinator {
 
     /// Restarts the timeout of `request` from `at`, when a large request or reply made progress, or the peer
     /// was still processing the request.
-    pub fn moved(&mut self, request: RequestId, at: MonoMicros) {
+    pub fn extend_deadline(&mut self, request: RequestId, at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
         let deadline = at + self.env.config.timeout;
         if let Some(in_flight) = self.operations.get_mut(op).filter(|in_flight| in_flight.deadline < deadline)
         {
-            (in_flight.deadline, in_flight.is_put_off) = (deadline, true);
+            (in_flight.deadline, in_flight.is_extended) = (deadline, true);
         }
     }
 
     /// Expires the deadlines due at `now`, hedges slow reads, and detects unresponsive peers. Cheap when
     /// nothing is due.
     pub fn tick(&mut self, shell: &mut dyn Shell, now: Now) {
-        while let Some((op, alarm)) = self.due(now) {
+        while let Some((op, alarm)) = self.next_due(now) {
             match alarm {
                 Alarm::Slow => self.drive(shell, now, op, |operation, cx| operation.on_slow(cx)),
                 Alarm::Deadline => self.drive(shell, now, op, |operation, cx| operation.on_deadline(cx)),
             }
         }
-        self.env.peers.keepers.pass(now.mono);
-        self.look(shell, now);
+        self.env.peers.hint_holders.expire(now.mono);
+        self.check_links(shell, now);
         self.tick_transactions(shell, now);
-        self.tell_routed(shell, now.mono);
+        self.announce_epoch(shell, now.mono);
     }
 
     /// The next operation whose timer has fired.
-    fn due(&mut self, now: Now) -> Option<(OpId, Alarm)> {
+    fn next_due(&mut self, now: Now) -> Option<(OpId, Alarm)> {
         let (operations, timers) = (&mut self.operations, &mut self.env.timers);
         loop {
             let (op, alarm) = timers.pop_due(now.mono, |op| operations.get(op).is_some())?;
@@ -296,8 +304,8 @@ impl Coordinator {
             if alarm == Alarm::Slow || in_flight.deadline <= now.mono {
                 return Some((op, alarm));
             }
-            if std::mem::take(&mut in_flight.is_put_off) {
-                timers.requests.put_off(in_flight.deadline, op);
+            if std::mem::take(&mut in_flight.is_extended) {
+                timers.requests.extend(in_flight.deadline, op);
             }
         }
     }
@@ -306,7 +314,7 @@ impl Coordinator {
     /// later one only causes delay. Returns `None` when idle; one call per [`IDLE_TICK`] then suffices.
     pub fn next_deadline(&self) -> Option<MonoMicros> {
         let env = &self.env;
-        [env.timers.next(), env.next_look(), env.housekeeping.next_deadline(), self.next_telling()]
+        [env.timers.next(), env.next_check(), env.housekeeping.next_deadline(), self.next_announcement()]
             .into_iter()
             .flatten()
             .min()
@@ -328,11 +336,11 @@ impl Coordinator {
     }
 
     /// The reason, if any, why an operation that needs a `quorum` of `replicas` cannot start.
-    fn refusal(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
-        self.overload().or_else(|| self.env.refusal(replicas, quorum))
+    fn admission_error(&self, replicas: &Replicas, quorum: Quorum) -> Option<Failure> {
+        self.overload_error().or_else(|| self.env.admission_error(replicas, quorum))
     }
 
-    fn overload(&self) -> Option<Failure> {
+    fn overload_error(&self) -> Option<Failure> {
         (self.operations.unfinished() >= self.env.config.operations_max).then_some(Failure::Overloaded)
     }
 }

@@ -7,19 +7,19 @@ use gyre_storage::{KeyCount, KeyRef, KeysPage, Record};
 use slab::Slab;
 
 use super::Coordinator;
-use super::accept::AcceptOp;
-use super::ask::AskOp;
+use super::cas_replica::CasReplicaOp;
 use super::context::Context;
 use super::count::CountOp;
 use super::flush::FlushOp;
 use super::forward::{self, ForwardOp};
 use super::inspect::InspectOp;
-use super::lead::Former;
 use super::ledger::receipt_for;
-use super::modify::{JoinedOp, ModifyOp};
+use super::primary::PreviousAttempt;
 use super::read::ReadRound;
 use super::replay::ReplayOp;
 use super::restore::RestoreOp;
+use super::rmw::{JoinedOp, RmwOp};
+use super::rpc::RpcOp;
 use super::scan::ScanOp;
 use super::shell::{LinkId, OpId, Shell, Tag};
 use super::statistics::OperationClass;
@@ -28,10 +28,10 @@ use super::write::WriteOp;
 use crate::key::KeyBuf;
 use crate::level::Consistency;
 use crate::message::{Reason, RequestId};
-use crate::modify::{ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::receipt::Receipt;
+use crate::rmw::{RmwError, RmwReply};
 use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::PaxosReply;
 
@@ -45,7 +45,7 @@ pub(crate) trait Operation {
     }
 
     /// Continues after the operation has switched to [another projection](Action::SetProjection) of its key.
-    fn narrowed(&mut self, _: &mut Context<'_>) -> Action {
+    fn on_projection_changed(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
@@ -59,7 +59,7 @@ pub(crate) trait Operation {
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action;
 
     /// Called when the outcome is reported and the operation enters [background completion](Action::Background).
-    fn linger(&mut self, _: &mut Context<'_>) -> Action {
+    fn advance_background(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
 
@@ -77,14 +77,14 @@ pub(crate) enum Action {
     Finish(Outcome),
     /// Report the outcome, unless another node has done so, and continue to collect late replies in the
     /// background.
-    Linger(Option<Outcome>),
+    Background(Option<Outcome>),
     /// Remove the operation without reporting an outcome.
-    Forget,
+    Remove,
     /// The whole key is not available: continue with the projection to these element IDs or, if `None`, wait
     /// for the whole key.
-    Narrow(Option<Vec<u8>>),
+    SetProjection(Option<Vec<u8>>),
     /// Forwarding to this primary has failed: retry on another replica.
-    Lead(Former),
+    Reroute(PreviousAttempt),
 }
 
 impl Action {
@@ -113,17 +113,17 @@ pub(crate) enum Content {
     Applied,
     /// The row has been stored but may be superseded: the replica may have a newer row or, if `by_rmw`, a
     /// newer read-modify-write (RMW) may have missed this one.
-    Overtaken {
-        by_change: bool,
+    Superseded {
+        by_rmw: bool,
     },
     /// A compare-and-set conflict: the replica's record does not have the expected digest.
-    Apart,
+    Conflict,
     /// The replica has prepared the row, and awaits the decision under this ID.
-    Held(RequestId),
+    CasPrepared(RequestId),
     /// The decision on a row prepared on this node, and the request ID for the reply.
-    Settled {
+    CasDecision {
         request: RequestId,
-        is_decided: bool,
+        is_commit: bool,
     },
     /// A participant holds the intent of a transaction.
     Prepared,
@@ -131,26 +131,26 @@ pub(crate) enum Content {
     Found(Record),
     /// Like `Found`, for a read of [`ReadMode::Versions`](super::shell::ReadMode).
     Versions(Record),
-    Digested(u64),
+    DigestReply(u64),
     /// An RMW has ended on its primary.
-    Modified(Result<ModifyReply, ModifyError>, Option<Receipt>),
+    RmwResult(Result<RmwReply, RmwError>, Option<Receipt>),
     Scanned(KeysPage),
     Counted(Vec<KeyCount>),
     /// The reply to an RPC to another node's shell.
-    Told(Vec<u8>),
+    RpcReply(Vec<u8>),
     Clock,
     /// The operation has acquired the key's lock.
     Locked,
-    Refused(Reason),
+    Failed(Reason),
     /// No more replies will arrive from the node. Every operation receives this, even if it has not contacted
     /// that node.
-    Lost,
+    PeerLost,
 }
 
 impl Response {
     /// Whether this response applies to `round`.
-    pub(crate) fn is_of(&self, round: u8) -> bool {
-        self.round == round || matches!(self.content, Content::Lost)
+    pub(crate) fn applies_to(&self, round: u8) -> bool {
+        self.round == round || matches!(self.content, Content::PeerLost)
     }
 }
 
@@ -162,7 +162,7 @@ pub(crate) enum Origin {
     /// A peer that forwarded an RMW to this node.
     Peer { link: LinkId, request: RequestId },
     /// Background work.
-    Nobody,
+    Background,
 }
 
 impl Origin {
@@ -177,10 +177,10 @@ impl Origin {
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
     Write(WriteOp),
-    Modify(Box<ModifyOp>),
+    Rmw(Box<RmwOp>),
     Joined(JoinedOp),
     Forward(ForwardOp),
-    Accept(Box<AcceptOp>),
+    CasReplica(Box<CasReplicaOp>),
     Commit(Box<CommitOp>),
     Prepare(Box<PrepareOp>),
     Recovery(Box<RecoveryOp>),
@@ -190,7 +190,7 @@ pub(crate) enum AnyOperation {
     Inspect(Box<InspectOp>),
     Replay(Box<ReplayOp>),
     Restore(Box<RestoreOp>),
-    Ask(Box<AskOp>),
+    Rpc(Box<RpcOp>),
 }
 
 impl AnyOperation {
@@ -198,7 +198,7 @@ impl AnyOperation {
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         match self {
             AnyOperation::Write(write) => Some(write.acknowledged()),
-            AnyOperation::Modify(modify) => modify.acknowledged(),
+            AnyOperation::Rmw(rmw) => rmw.acknowledged(),
             AnyOperation::Commit(commit) => commit.acknowledged(),
             AnyOperation::Flush(flush) => flush.acknowledged(),
             AnyOperation::Restore(restore) => Some(restore.acknowledged()),
@@ -210,10 +210,10 @@ impl AnyOperation {
         match self {
             AnyOperation::Read(read) => &mut **read,
             AnyOperation::Write(write) => write,
-            AnyOperation::Modify(modify) => &mut **modify,
+            AnyOperation::Rmw(rmw) => &mut **rmw,
             AnyOperation::Joined(joined) => joined,
             AnyOperation::Forward(forward) => forward,
-            AnyOperation::Accept(accept) => &mut **accept,
+            AnyOperation::CasReplica(cas) => &mut **cas,
             AnyOperation::Commit(commit) => &mut **commit,
             AnyOperation::Prepare(prepare) => &mut **prepare,
             AnyOperation::Recovery(recovery) => &mut **recovery,
@@ -223,7 +223,7 @@ impl AnyOperation {
             AnyOperation::Inspect(inspect) => &mut **inspect,
             AnyOperation::Replay(replay) => &mut **replay,
             AnyOperation::Restore(restore) => &mut **restore,
-            AnyOperation::Ask(ask) => &mut **ask,
+            AnyOperation::Rpc(rpc) => &mut **rpc,
         }
     }
 }
@@ -232,9 +232,9 @@ impl AnyOperation {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     generation: u32,
-    is_lingering: bool,
+    is_in_background: bool,
     /// Whether the deadline was extended and has no timer yet.
-    pub(crate) is_put_off: bool,
+    pub(crate) is_extended: bool,
     pub(crate) origin: Origin,
     /// Timers that fire before this time are obsolete.
     pub(crate) deadline: MonoMicros,
@@ -248,13 +248,13 @@ pub(crate) struct InFlight {
 pub(crate) struct Operations {
     slab: Slab<InFlight>,
     generation: u32,
-    lingering: usize,
+    in_background: usize,
 }
 
 impl Operations {
     /// The number of operations that have not reported their outcome.
     pub(crate) fn unfinished(&self) -> usize {
-        self.slab.len() - self.lingering
+        self.slab.len() - self.in_background
     }
 
     /// The number of the most recently started operation. Numbers increase until they wrap around.
@@ -263,7 +263,7 @@ impl Operations {
     }
 
     /// Whether any remaining operation started no later than operation `number`.
-    pub(crate) fn is_any_as_old_as(&self, number: u32) -> bool {
+    pub(crate) fn has_any_up_to(&self, number: u32) -> bool {
         self.slab.iter().any(|(_, in_flight)| number.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }
 
@@ -284,11 +284,11 @@ impl Operations {
         operation: AnyOperation,
     ) {
         let (generation, key) = (op.generation, KeyBuf::of(key));
-        let (is_lingering, is_put_off) = (false, false);
+        let (is_in_background, is_extended) = (false, false);
         self.slab.insert(InFlight {
             generation,
-            is_lingering,
-            is_put_off,
+            is_in_background,
+            is_extended,
             origin,
             deadline,
             key,
@@ -314,7 +314,7 @@ impl Operations {
     pub(crate) fn remove(&mut self, op: OpId) -> Option<InFlight> {
         self.get(op)?;
         let in_flight = self.slab.try_remove(op.index as usize)?;
-        self.lingering -= usize::from(in_flight.is_lingering);
+        self.in_background -= usize::from(in_flight.is_in_background);
         Some(in_flight)
     }
 
@@ -323,9 +323,9 @@ impl Operations {
     }
 
     /// The operation that a peer started with `request` on `link`.
-    pub(crate) fn asked_for(&self, link: LinkId, request: RequestId) -> Option<OpId> {
-        let is_it = |origin: &Origin| matches!(origin, Origin::Peer { link: by, request: asked } if (*by, *asked) == (link, request));
-        self.slab.iter().find(|(_, in_flight)| is_it(&in_flight.origin)).map(id_of)
+    pub(crate) fn find_peer_request(&self, link: LinkId, request: RequestId) -> Option<OpId> {
+        let is_match = |origin: &Origin| matches!(origin, Origin::Peer { link: origin_link, request: origin_request } if (*origin_link, *origin_request) == (link, request));
+        self.slab.iter().find(|(_, in_flight)| is_match(&in_flight.origin)).map(id_of)
     }
 }
 
@@ -343,7 +343,7 @@ impl Coordinator {
         key: KeyRef<'_>,
         operation: AnyOperation,
     ) {
-        if let Some(failure) = self.overload() {
+        if let Some(failure) = self.overload_error() {
             return self.end(shell, origin, Outcome::Failed(failure));
         }
         let op = self.operations.next_id();
@@ -377,27 +377,27 @@ impl Coordinator {
                     self.end_group(shell, now, origin, outcome, receipt);
                 }
             }
-            Action::Linger(outcome) => self.linger(shell, now, op, outcome),
-            Action::Forget => drop(self.remove(shell, now, op)),
-            Action::Narrow(places) => {
+            Action::Background(outcome) => self.move_to_background(shell, now, op, outcome),
+            Action::Remove => drop(self.remove(shell, now, op)),
+            Action::SetProjection(element_ids) => {
                 if let Some(in_flight) = self.operations.get_mut(op) {
-                    in_flight.key.narrow(places);
+                    in_flight.key.set_projection(element_ids);
                 }
-                self.drive(shell, now, op, |operation, cx| operation.narrowed(cx));
+                self.drive(shell, now, op, |operation, cx| operation.on_projection_changed(cx));
             }
-            Action::Lead(former) => self.lead_elsewhere(shell, now, op, former),
+            Action::Reroute(previous_attempt) => self.reroute_rmw(shell, now, op, previous_attempt),
         }
     }
 
-    fn linger(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, outcome: Option<Outcome>) {
-        let has_room = self.operations.lingering < self.env.config.lingering_max;
+    fn move_to_background(&mut self, shell: &mut dyn Shell, now: Now, op: OpId, outcome: Option<Outcome>) {
+        let has_capacity = self.operations.in_background < self.env.config.background_writes_max;
         let Some(in_flight) = self.operations.get_mut(op) else { return };
-        assert!(!in_flight.is_lingering, "an operation reports its outcome only once");
-        in_flight.is_lingering = true;
+        assert!(!in_flight.is_in_background, "an operation reports its outcome only once");
+        in_flight.is_in_background = true;
         let (operation, origin) = (in_flight.operation.get(), in_flight.origin);
         let cx = &mut Context::new(&mut self.env, shell, now, op, in_flight.key.key());
-        let next = if has_room { operation.linger(cx) } else { operation.on_deadline(cx) };
-        self.operations.lingering += 1;
+        let next = if has_capacity { operation.advance_background(cx) } else { operation.on_deadline(cx) };
+        self.operations.in_background += 1;
         if let Some(outcome) = outcome {
             let receipt = self.issue_receipt(op, matches!(next, Action::Wait));
             self.end_group(shell, now, origin, outcome, receipt);
@@ -425,7 +425,7 @@ impl Coordinator {
         receipt: Option<Receipt>,
     ) {
         self.report(shell, origin, outcome, receipt);
-        for (joined, outcome) in std::mem::take(&mut self.env.ended) {
+        for (joined, outcome) in std::mem::take(&mut self.env.group_outcomes) {
             if let Some(origin) = self.remove(shell, now, joined) {
                 self.report(shell, origin, outcome, receipt);
             }
@@ -446,9 +446,9 @@ impl Coordinator {
                 shell.finish(tag, outcome, receipt);
             }
             Origin::Peer { link, request } => {
-                shell.respond(link, &forward::answer(request, outcome, receipt));
+                shell.respond(link, &forward::reply_message(request, outcome, receipt));
             }
-            Origin::Nobody => {}
+            Origin::Background => {}
         }
     }
 }

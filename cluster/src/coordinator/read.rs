@@ -14,22 +14,23 @@
 //!
 //! Read-modify-writes use the same read round.
 
-mod compare;
+mod digest_retry;
+mod repair;
 
-use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, repeated_name_bytes};
+use gyre_storage::{KeyRef, Record};
 
-use self::compare::Comparing;
+use self::digest_retry::DigestRetries;
+pub(super) use self::repair::{apply_rows, send_repair};
 use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::replicas::Replicas;
-use super::shell::{Shell, Tag, Ticket, Wanted};
+use super::shell::{ReadMode, Shell, Tag};
 use super::statistics::OperationClass;
-use crate::level::{Level, Quorum, Verdict};
-use crate::message::{Message, Reason, RequestId};
-use crate::node::NodeId;
+use crate::level::{Level, Quorum};
+use crate::message::{Message, Reason};
 use crate::outcome::{Failure, Outcome};
-use crate::ring::{PLACES_MAX, bit};
+use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
@@ -40,37 +41,38 @@ impl Coordinator {
         now: Now,
         tag: Tag,
         key: KeyRef<'_>,
-        wanted: Wanted,
+        mode: ReadMode,
         level: impl Into<Level>,
     ) {
-        self.hot.note(now.mono, key, false);
+        self.hot.sample(now.mono, key, false);
         let level @ Level { consistency, quorums } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Read, level: consistency };
         let replicas = self.env.replicas(key, quorums);
         let quorum = replicas.quorum(consistency);
-        let mut replicas = replicas.without_room(quorum);
-        if let Some(failure) = self.refusal(&replicas, quorum) {
+        let mut replicas = replicas.for_read_or_delete(quorum);
+        if let Some(failure) = self.admission_error(&replicas, quorum) {
             return self.end(shell, origin, Outcome::Failed(failure));
         }
-        self.env.add_keepers(&mut replicas, key, quorums);
+        self.env.add_hint_holders(&mut replicas, key, quorums);
         let op = self.operations.next_id();
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         // Fast path: one replica meets the level, and this node is a replica.
-        let here = replicas.own_place_of(cx.env.config.node);
-        let is_decided_here = here.is_some_and(|index| quorum.is_met_with(replicas.counting(bit(index), 0)));
-        if is_decided_here && let Some(record) = cx.read_here(0, wanted, level) {
+        let local = replicas.owner_index_of(cx.env.config.node);
+        let is_local_enough =
+            local.is_some_and(|index| quorum.is_met_with(replicas.countable(bit(index), 0)));
+        if is_local_enough && let Some(record) = cx.read_local(0, mode, level) {
             return self.end(shell, origin, Outcome::Record(record));
         }
-        let mut read = ReadRound::new(cx, replicas, (level, quorum), 0, wanted);
-        if is_decided_here {
-            read.watch_for_slowness(cx);
+        let mut read = ReadRound::new(cx, replicas, (level, quorum), 0, mode);
+        if is_local_enough {
+            read.schedule_hedge(cx);
         } else {
-            read.ask_first(cx);
+            read.send_initial_requests(cx);
         }
         if let Some(result) = read.advance(cx) {
             return self.end(shell, origin, outcome(result));
         }
-        let deadline = self.env.timers.requests.begin(now.mono, op);
+        let deadline = self.env.timers.requests.start(now.mono, op);
         self.operations.insert(op, key, origin, deadline, AnyOperation::Read(Box::new(read)));
     }
 }
@@ -83,7 +85,7 @@ impl Operation for ReadRound {
     }
 
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
-        self.ask_more(cx);
+        self.hedge(cx);
         self.advance(cx).map_or(Action::Wait, |result| Action::Finish(outcome(result)))
     }
 
@@ -98,12 +100,12 @@ fn outcome(result: Result<Record, Failure>) -> Outcome {
 
 /// The state of one replica in a read.
 #[derive(Debug, Default)]
-enum ReplicaAnswer {
+enum ReplicaReply {
     /// Not contacted.
     #[default]
     Idle,
-    DigestAsked,
-    RecordAsked,
+    DigestRequested,
+    RecordRequested,
     /// The replica returned this digest.
     Digest(u64),
     /// The replica returned this record.
@@ -112,27 +114,27 @@ enum ReplicaAnswer {
     Failed,
 }
 
-impl ReplicaAnswer {
+impl ReplicaReply {
     fn is_pending(&self) -> bool {
-        matches!(self, ReplicaAnswer::DigestAsked | ReplicaAnswer::RecordAsked)
+        matches!(self, ReplicaReply::DigestRequested | ReplicaReply::RecordRequested)
     }
 
-    fn is_there(&self) -> bool {
-        matches!(self, ReplicaAnswer::Digest(_) | ReplicaAnswer::Record(_))
+    fn has_arrived(&self) -> bool {
+        matches!(self, ReplicaReply::Digest(_) | ReplicaReply::Record(_))
     }
 
     /// Whether the replica can contribute no rows: it has failed or does not have the key.
-    fn is_void(&self) -> bool {
+    fn has_no_rows(&self) -> bool {
         match self {
-            ReplicaAnswer::Failed => true,
-            ReplicaAnswer::Digest(digest) => *digest == Record::ABSENT.digest(),
-            ReplicaAnswer::Record(record) => record.is_absent(),
+            ReplicaReply::Failed => true,
+            ReplicaReply::Digest(digest) => *digest == Record::ABSENT.digest(),
+            ReplicaReply::Record(record) => record.is_absent(),
             _ => false,
         }
     }
 
     fn record(&self) -> Option<&Record> {
-        if let ReplicaAnswer::Record(record) = self { Some(record) } else { None }
+        if let ReplicaReply::Record(record) = self { Some(record) } else { None }
     }
 }
 
@@ -151,18 +153,18 @@ enum ReadPhase {
 #[derive(Debug)]
 pub(crate) struct ReadRound {
     replicas: Replicas,
-    answers: [ReplicaAnswer; PLACES_MAX],
+    replies: [ReplicaReply; PREFERENCE_LIST_LEN_MAX],
     phase: ReadPhase,
     level: Level,
     /// The quorum that must reply. During read repair, tracks the replicas that hold the merged record.
     quorum: Quorum,
     pub(crate) round: u8,
     /// The part of the local record to read. Peers always send the full record.
-    wanted: Wanted,
+    mode: ReadMode,
     pub(crate) started: MonoMicros,
     /// The mask of the replicas contacted after the start, because others were slow or failed.
-    asked_late: u8,
-    comparing: Comparing,
+    contacted_late: u8,
+    digest_retries: DigestRetries,
     /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
     is_too_large: bool,
     /// A replica could not answer, because a transaction on the key is in doubt.
@@ -176,130 +178,133 @@ impl ReadRound {
         replicas: Replicas,
         (level, quorum): (Level, Quorum),
         round: u8,
-        wanted: Wanted,
+        mode: ReadMode,
     ) -> ReadRound {
-        let mut answers = <[ReplicaAnswer; PLACES_MAX]>::default();
-        let here = replicas.own_place_of(cx.env.config.node);
-        if let Some(own) = here.and_then(|index| answers.get_mut(index)) {
-            *own = ReplicaAnswer::RecordAsked;
+        let mut replies = <[ReplicaReply; PREFERENCE_LIST_LEN_MAX]>::default();
+        let local = replicas.owner_index_of(cx.env.config.node);
+        if let Some(own) = local.and_then(|index| replies.get_mut(index)) {
+            *own = ReplicaReply::RecordRequested;
         }
         ReadRound {
             replicas,
-            answers,
+            replies,
             phase: ReadPhase::Gather,
             level,
             quorum,
             round,
-            wanted,
+            mode,
             started: cx.now.mono,
-            asked_late: 0,
-            comparing: Comparing::default(),
+            contacted_late: 0,
+            digest_retries: DigestRetries::default(),
             is_too_large: false,
             is_in_doubt: false,
         }
     }
 
     /// Schedules a hedged read if a spare replica could replace a slow one.
-    fn watch_for_slowness(&self, cx: &mut Context<'_>) {
-        if self.places(ReplicaAnswer::is_pending) != 0 && self.replicas.len() > self.quorum.needed() {
-            cx.watch_for_slowness();
+    fn schedule_hedge(&self, cx: &mut Context<'_>) {
+        if self.mask(ReplicaReply::is_pending) != 0 && self.replicas.len() > self.quorum.needed() {
+            cx.schedule_hedge();
         }
     }
 
     /// Sends the initial requests, to peers before the local read because their replies take longest.
-    pub(crate) fn ask_first(&mut self, cx: &mut Context<'_>) {
-        let (replicas, here) = (self.replicas, self.replicas.own_place_of(cx.env.config.node));
+    pub(crate) fn send_initial_requests(&mut self, cx: &mut Context<'_>) {
+        let (replicas, local) = (self.replicas, self.replicas.owner_index_of(cx.env.config.node));
         // Each non-replica coordinator starts at its own index, which spreads the reads of a hot key over all
         // replicas.
-        let anywhere = usize::try_from(cx.env.config.actor.current() % PLACES_MAX as u64).unwrap_or_default();
-        let after_here = here.map_or(anywhere, |index| index + 1);
-        let order = (0..replicas.len()).map(|step| (after_here + step) % replicas.len());
-        for index in replicas.by_use(order) {
-            if self.is_met(|answer| answer.is_pending() || answer.is_there()) {
+        let default_start = usize::try_from(cx.env.config.actor.current() % PREFERENCE_LIST_LEN_MAX as u64)
+            .unwrap_or_default();
+        let start = local.map_or(default_start, |index| index + 1);
+        let order = (0..replicas.len()).map(|step| (start + step) % replicas.len());
+        for index in replicas.contact_order(order) {
+            if self.is_met(|reply| reply.is_pending() || reply.has_arrived()) {
                 break;
             }
-            self.ask(cx, index);
+            self.request_from(cx, index);
         }
-        if let Some(index) = here {
-            self.ask_record(cx, index);
+        if let Some(index) = local {
+            self.request_record(cx, index);
         }
-        self.watch_for_slowness(cx);
+        self.schedule_hedge(cx);
     }
 
     /// Contacts the first live replica that has not been contacted yet. Returns `false` if there is none.
-    fn ask_another(&mut self, cx: &mut Context<'_>, may_stand_in: bool) -> bool {
+    fn contact_another(&mut self, cx: &mut Context<'_>, may_use_fallback: bool) -> bool {
         let replicas = self.replicas;
-        let mut places = replicas.by_use(0..replicas.len());
-        places.any(|index| (may_stand_in || !replicas.is_stand_in(index)) && self.ask(cx, index))
+        let mut indexes = replicas.contact_order(0..replicas.len());
+        indexes
+            .any(|index| (may_use_fallback || !replicas.is_fallback(index)) && self.request_from(cx, index))
     }
 
     /// Sends a request to replica `index`. Returns `false` if it was already contacted or the request cannot
     /// be sent.
-    fn ask(&mut self, cx: &mut Context<'_>, index: usize) -> bool {
-        if !matches!(self.answers.get(index), Some(ReplicaAnswer::Idle)) {
+    fn request_from(&mut self, cx: &mut Context<'_>, index: usize) -> bool {
+        if !matches!(self.replies.get(index), Some(ReplicaReply::Idle)) {
             return false;
         }
-        let (node, is_first) = (self.replicas.contact(index), cx.now.mono == self.started);
-        self.asked_late |= if is_first { 0 } else { bit(index) };
+        let (node, is_initial) = (self.replicas.contact(index), cx.now.mono == self.started);
+        self.contacted_late |= if is_initial { 0 } else { bit(index) };
         // Request a second full record if the first is late, or if records must be merged anyway.
-        let has_source = self.answers.iter().enumerate().any(|(at, answer)| match answer {
-            ReplicaAnswer::Record(_) => true,
-            ReplicaAnswer::RecordAsked => is_first || cx.is_self(self.replicas.contact(at)),
+        let has_source = self.replies.iter().enumerate().any(|(at, reply)| match reply {
+            ReplicaReply::Record(_) => true,
+            ReplicaReply::RecordRequested => is_initial || cx.is_self(self.replicas.contact(at)),
             _ => false,
         });
         if !has_source || cx.is_self(node) || matches!(self.phase, ReadPhase::Resolve) {
-            self.ask_record(cx, index);
+            self.request_record(cx, index);
         } else {
             let request = cx.op.request(self.round);
             let is_sent = cx.send(node, &Message::Digest { request, level: self.level, key: cx.key });
-            self.set(index, if is_sent { ReplicaAnswer::DigestAsked } else { ReplicaAnswer::Failed });
+            self.set(index, if is_sent { ReplicaReply::DigestRequested } else { ReplicaReply::Failed });
         }
-        !matches!(self.answers.get(index), Some(ReplicaAnswer::Failed))
+        !matches!(self.replies.get(index), Some(ReplicaReply::Failed))
     }
 
-    fn ask_record(&mut self, cx: &mut Context<'_>, index: usize) {
+    fn request_record(&mut self, cx: &mut Context<'_>, index: usize) {
         let (node, request) = (self.replicas.contact(index), cx.op.request(self.round));
-        let answer = if cx.is_self(node) {
-            cx.read_here(self.round, self.wanted, self.level)
-                .map_or(ReplicaAnswer::RecordAsked, ReplicaAnswer::Record)
+        let reply = if cx.is_self(node) {
+            cx.read_local(self.round, self.mode, self.level)
+                .map_or(ReplicaReply::RecordRequested, ReplicaReply::Record)
         } else if cx.send(node, &Message::Read { request, level: self.level, key: cx.key }) {
-            ReplicaAnswer::RecordAsked
+            ReplicaReply::RecordRequested
         } else {
-            ReplicaAnswer::Failed
+            ReplicaReply::Failed
         };
-        self.set(index, answer);
+        self.set(index, reply);
     }
 
     pub(crate) fn receive(&mut self, cx: &mut Context<'_>, response: Response) {
-        let Some(index) = self.replicas.index_of(response.from).filter(|_| response.is_of(self.round)) else {
+        let Some(index) = self.replicas.index_of(response.from).filter(|_| response.applies_to(self.round))
+        else {
             return;
         };
-        let Some(known) = self.answers.get(index) else { return };
+        let Some(known) = self.replies.get(index) else { return };
         match (&self.phase, response.content) {
-            (ReadPhase::Repair { .. }, Content::Applied | Content::Overtaken { .. }) => {
+            (ReadPhase::Repair { .. }, Content::Applied | Content::Superseded { .. }) => {
                 self.quorum.ack(index);
             }
-            (ReadPhase::Repair { .. }, Content::Refused(_) | Content::Lost) => self.quorum.fail(index),
+            (ReadPhase::Repair { .. }, Content::Failed(_) | Content::PeerLost) => self.quorum.fail(index),
             (ReadPhase::Repair { .. }, _) => {}
             (_, Content::Found(record)) if known.is_pending() => {
-                self.take_in(cx, index, ReplicaAnswer::Record(record));
+                self.record_reply(cx, index, ReplicaReply::Record(record));
             }
             // Ignored if the read has since switched to full records.
-            (_, Content::Versions(record)) if known.is_pending() && self.wanted == Wanted::Versions => {
-                self.take_in(cx, index, ReplicaAnswer::Record(record));
+            (_, Content::Versions(record)) if known.is_pending() && self.mode == ReadMode::Versions => {
+                self.record_reply(cx, index, ReplicaReply::Record(record));
             }
             // A duplicate digest must not replace the record that has since been requested.
-            (_, Content::Digested(digest)) if matches!(known, ReplicaAnswer::DigestAsked) => {
-                self.take_in(cx, index, ReplicaAnswer::Digest(digest));
+            (_, Content::DigestReply(digest)) if matches!(known, ReplicaReply::DigestRequested) => {
+                self.record_reply(cx, index, ReplicaReply::Digest(digest));
             }
-            (_, Content::Refused(Reason::Large)) => {
+            (_, Content::Failed(Reason::LargeCollection)) => {
                 self.is_too_large = true;
-                self.set(index, ReplicaAnswer::Failed);
+                self.set(index, ReplicaReply::Failed);
             }
             // A reply remains valid even if its replica fails afterwards.
-            (_, content @ (Content::Refused(_) | Content::Lost)) if !known.is_there() => {
-                self.is_in_doubt |= matches!(content, Content::Refused(Reason::InDoubt));
-                self.set(index, ReplicaAnswer::Failed);
+            (_, content @ (Content::Failed(_) | Content::PeerLost)) if !known.has_arrived() => {
+                self.is_in_doubt |= matches!(content, Content::Failed(Reason::InDoubt));
+                self.set(index, ReplicaReply::Failed);
             }
             _ => {}
         }
@@ -308,34 +313,34 @@ impl ReadRound {
     /// Records a reply and its latency. The latency of a late request is skipped, because the time since the
     /// start of the round includes the hedge delay, which is itself derived from these samples. Including it
     /// would keep increasing the delay for as long as a replica is unresponsive.
-    fn take_in(&mut self, cx: &mut Context<'_>, index: usize, answer: ReplicaAnswer) {
-        let is_first = self.asked_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
-        if is_first && !cx.is_self(self.replicas.contact(index)) {
+    fn record_reply(&mut self, cx: &mut Context<'_>, index: usize, reply: ReplicaReply) {
+        let is_initial = self.contacted_late & bit(index) == 0 && matches!(self.phase, ReadPhase::Gather);
+        if is_initial && !cx.is_self(self.replicas.contact(index)) {
             cx.env.latency.record(cx.now.mono.micros_since(self.started));
         }
-        self.set(index, answer);
+        self.set(index, reply);
     }
 
     /// Advances as far as the replies allow. Returns `Some` when the read has ended.
     pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
-        if self.is_too_large && self.replicas.own_place_of(cx.env.config.node).is_none() {
+        if self.is_too_large && self.replicas.owner_index_of(cx.env.config.node).is_none() {
             // The other replicas would report the same.
-            return Some(Err(Failure::Large));
+            return Some(Err(Failure::LargeCollection));
         }
         if matches!(self.phase, ReadPhase::Gather) {
             if let Some(record) = self.agreed() {
                 return Some(Ok(record.clone()));
             }
-            if !self.has_enough(cx, ReplicaAnswer::is_there)? {
+            if !self.has_enough(cx, ReplicaReply::has_arrived)? {
                 return Some(Err(self.timeout()));
             }
             if let Some(index) = self.agreed_digest() {
                 // The local record is still being read from disk and no other was requested. Fetch it from
                 // just one of the agreeing replicas.
-                self.ask_record(cx, index);
+                self.request_record(cx, index);
                 return self.advance(cx);
             }
-            if self.compare_again(cx) {
+            if self.retry_digests(cx) {
                 return None;
             }
             if !self.begin_resolve(cx) {
@@ -343,26 +348,30 @@ impl ReadRound {
             }
         }
         if matches!(self.phase, ReadPhase::Resolve) {
-            if !self.has_enough(cx, |answer| answer.record().is_some())? {
+            if !self.has_enough(cx, |reply| reply.record().is_some())? {
                 return Some(Err(self.timeout()));
             }
-            if self.differ_beyond_part() {
-                return Some(Err(Failure::Large));
+            if self.differ_outside_projection() {
+                return Some(Err(Failure::LargeCollection));
             }
             self.begin_repair(cx);
         }
         self.advance_repair(cx)
     }
 
-    /// Whether a quorum of replies satisfies `is_usable`, contacting further replicas to replace failed ones.
+    /// Whether a quorum of replies satisfies `is_reusable`, contacting further replicas to replace failed ones.
     /// Returns `None` while outstanding replies can still complete the quorum, and `Some(false)` once they
     /// cannot.
-    fn has_enough(&mut self, cx: &mut Context<'_>, there: impl Fn(&ReplicaAnswer) -> bool) -> Option<bool> {
-        if self.is_met(&there) {
+    fn has_enough(
+        &mut self,
+        cx: &mut Context<'_>,
+        is_usable: impl Fn(&ReplicaReply) -> bool,
+    ) -> Option<bool> {
+        if self.is_met(&is_usable) {
             return Some(true);
         }
-        while !self.is_met(|answer| there(answer) || answer.is_pending()) {
-            if !self.ask_another(cx, true) {
+        while !self.is_met(|reply| is_usable(reply) || reply.is_pending()) {
+            if !self.contact_another(cx, true) {
                 return Some(false);
             }
         }
@@ -371,132 +380,61 @@ impl ReadRound {
 
     /// A record that a quorum holds.
     fn agreed(&self) -> Option<&Record> {
-        self.answers.iter().filter_map(ReplicaAnswer::record).find(|record| {
+        self.replies.iter().filter_map(ReplicaReply::record).find(|record| {
             let digest = record.digest();
-            let holds = |answer: &ReplicaAnswer| match answer {
-                ReplicaAnswer::Digest(other) => *other == digest,
-                ReplicaAnswer::Record(other) => other.digest() == digest,
+            let has_digest = |reply: &ReplicaReply| match reply {
+                ReplicaReply::Digest(other) => *other == digest,
+                ReplicaReply::Record(other) => other.digest() == digest,
                 _ => false,
             };
-            self.is_met(holds)
+            self.is_met(has_digest)
         })
     }
 
     /// A replica whose digest a quorum has returned, provided that no replica has returned a record.
     fn agreed_digest(&self) -> Option<usize> {
-        let digest = |answer: &ReplicaAnswer| {
-            if let ReplicaAnswer::Digest(digest) = answer { Some(*digest) } else { None }
+        let digest = |reply: &ReplicaReply| {
+            if let ReplicaReply::Digest(digest) = reply { Some(*digest) } else { None }
         };
-        let has_record = self.answers.iter().any(|answer| answer.record().is_some());
+        let has_record = self.replies.iter().any(|reply| reply.record().is_some());
         let is_agreed =
-            |answer| digest(answer).is_some_and(|one| self.is_met(|other| digest(other) == Some(one)));
-        if has_record { None } else { self.answers.iter().position(is_agreed) }
+            |reply| digest(reply).is_some_and(|one| self.is_met(|other| digest(other) == Some(one)));
+        if has_record { None } else { self.replies.iter().position(is_agreed) }
     }
 
     /// Fetches the records of the replicas whose digests differ. Returns `false` if no record is available.
     fn begin_resolve(&mut self, cx: &mut Context<'_>) -> bool {
-        if std::mem::replace(&mut self.wanted, Wanted::Record) == Wanted::Versions
-            && let Some(here) = self.replicas.index_of(cx.env.config.node)
-            && self.answers.get(here).is_some_and(|answer| answer.is_there() || answer.is_pending())
+        if std::mem::replace(&mut self.mode, ReadMode::Record) == ReadMode::Versions
+            && let Some(local) = self.replicas.index_of(cx.env.config.node)
+            && self.replies.get(local).is_some_and(|reply| reply.has_arrived() || reply.is_pending())
         {
             // Merging and read repair need the full record.
-            self.ask_record(cx, here);
+            self.request_record(cx, local);
         }
-        let first = self.answers.iter().find_map(ReplicaAnswer::record).cloned();
+        let first = self.replies.iter().find_map(ReplicaReply::record).cloned();
         cx.env.statistics.digest_mismatches += u64::from(first.is_some());
         self.phase = ReadPhase::Resolve;
         for index in 0..self.replicas.len() {
-            let Some(&ReplicaAnswer::Digest(digest)) = self.answers.get(index) else { continue };
+            let Some(&ReplicaReply::Digest(digest)) = self.replies.get(index) else { continue };
             // The digest of a collection omits element tombstones, which the merge needs.
             match first.as_ref().filter(|first| first.digest() == digest && first.elements().is_none()) {
-                Some(first) => self.set(index, ReplicaAnswer::Record(first.clone())),
+                Some(first) => self.set(index, ReplicaReply::Record(first.clone())),
                 // This hint holder has already reported that it lacks the key, and it receives no repair.
-                None if self.replicas.is_beyond(index) && digest == Record::ABSENT.digest() => {
-                    self.set(index, ReplicaAnswer::Record(Record::ABSENT));
+                None if self.replicas.is_extra_hint_holder(index) && digest == Record::ABSENT.digest() => {
+                    self.set(index, ReplicaReply::Record(Record::ABSENT));
                 }
-                None => self.ask_record(cx, index),
+                None => self.request_record(cx, index),
             }
         }
-        self.places(|answer| answer.record().is_some() || answer.is_pending()) != 0
-    }
-
-    /// Merges the fetched records and sends each replica the rows that it lacks.
-    fn begin_repair(&mut self, cx: &mut Context<'_>) {
-        let replicas = self.replicas;
-        let merged = self.answers.iter().filter_map(ReplicaAnswer::record);
-        let merged = merged.fold(Record::ABSENT, |all, one| all.merge(one));
-        let of_list = self.answers.iter().enumerate().filter(|&(index, _)| !replicas.is_beyond(index));
-        let held = of_list.filter_map(|(_, answer)| answer.record());
-        let lacking = held.map(|held| missing_in(held, &merged, cx.key));
-        let lacking = lacking.fold(Record::ABSENT, |all, one| all.merge(&one));
-        self.phase = ReadPhase::Repair { merged };
-        let heard = self.places(|answer| answer.record().is_some());
-        for index in
-            (0..replicas.len()).filter(|&index| heard & bit(index) != 0 && !replicas.is_beyond(index))
-        {
-            self.repair(cx, index);
-        }
-        // Replicas that have not replied probably lack the same rows, so repair them in the background. Skip
-        // fallbacks, which probably lack everything and do not need it.
-        for (index, node) in self.replicas.iter().filter(|&(index, _)| heard & bit(index) == 0) {
-            let is_told = !self.replicas.is_stand_in(index)
-                && !lacking.is_absent()
-                && send_repair(cx, node, RequestId::NONE, &lacking);
-            cx.env.statistics.repairs_background += u64::from(is_told);
-        }
-    }
-
-    /// Sends replica `index` the rows of the merged record that it lacks, or all rows if it has not replied.
-    fn repair(&mut self, cx: &mut Context<'_>, index: usize) {
-        let ReadPhase::Repair { merged } = &self.phase else { return };
-        let Some(answer) = self.answers.get_mut(index) else { return };
-        let missing = missing_in(answer.record().unwrap_or(&Record::ABSENT), merged, cx.key);
-        if missing.is_absent() {
-            return self.quorum.ack(index);
-        }
-        cx.env.statistics.repairs_blocking += u64::from(answer.record().is_some());
-        let (node, request) = (self.replicas.contact(index), cx.op.request(self.round));
-        if !send_repair(cx, node, request, &missing) {
-            return self.quorum.fail(index);
-        }
-        if answer.record().is_none() {
-            *answer = ReplicaAnswer::Record(Record::ABSENT);
-        }
-        // If the contact is a fallback, store a hint so that the owner also receives the rows.
-        let newest = merged.newest_version();
-        if self.replicas.is_stand_in(index) && !cx.keep_hint(node, self.replicas.owner(index), newest) {
-            cx.shell.drop_hint(cx.key, newest);
-        }
-    }
-
-    /// Waits for the repairs. A replica that fails meanwhile is replaced by one that has not been contacted.
-    fn advance_repair(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
-        loop {
-            let ReadPhase::Repair { merged } = &self.phase else { return None };
-            if self.quorum.verdict() == Verdict::Met {
-                return Some(Ok(merged.clone()));
-            }
-            // No repair is outstanding for a replica that has not replied.
-            let (heard, pending) = (self.places(|answer| answer.record().is_some()), self.quorum.pending());
-            if self.quorum.is_met_with(heard & pending) {
-                return None;
-            }
-            let is_idle = |&(index, node): &(usize, NodeId)| {
-                pending & !heard & bit(index) != 0 && cx.env.is_alive(node)
-            };
-            let Some((index, _)) = self.replicas.iter().find(is_idle) else {
-                return Some(Err(self.timeout()));
-            };
-            self.repair(cx, index);
-        }
+        self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
     }
 
     /// Hedges a slow read by contacting one more replica. A fallback alone must not decide the result while a
     /// replica is merely slow.
-    pub(crate) fn ask_more(&mut self, cx: &mut Context<'_>) {
-        self.comparing.is_due = true;
+    pub(crate) fn hedge(&mut self, cx: &mut Context<'_>) {
+        self.digest_retries.is_due = true;
         let is_repairing = matches!(self.phase, ReadPhase::Repair { .. });
-        if !is_repairing && self.ask_another(cx, self.quorum.needed() > 1) {
+        if !is_repairing && self.contact_another(cx, self.quorum.needed() > 1) {
             cx.env.statistics.speculative_retries += 1;
         }
     }
@@ -504,7 +442,7 @@ impl ReadRound {
     /// The failure of a read that can no longer meet its level, or has timed out.
     pub(crate) fn timeout(&self) -> Failure {
         if self.is_too_large {
-            return Failure::Large;
+            return Failure::LargeCollection;
         }
         if self.is_in_doubt {
             return Failure::InDoubt;
@@ -512,75 +450,35 @@ impl ReadRound {
         let acked = match &self.phase {
             ReadPhase::Repair { .. } => self.quorum.acked(),
             _ => {
-                let answers = self.answers.iter().enumerate();
-                answers
-                    .filter(|(index, answer)| answer.is_there() && !self.replicas.is_beyond(*index))
+                let replies = self.replies.iter().enumerate();
+                replies
+                    .filter(|(index, reply)| {
+                        reply.has_arrived() && !self.replicas.is_extra_hint_holder(*index)
+                    })
                     .count()
             }
         };
         Failure::Timeout { needed: self.quorum.needed(), acked }
     }
 
-    fn set(&mut self, index: usize, answer: ReplicaAnswer) {
-        if let Some(place) = self.answers.get_mut(index) {
-            *place = answer;
+    fn set(&mut self, index: usize, reply: ReplicaReply) {
+        if let Some(entry) = self.replies.get_mut(index) {
+            *entry = reply;
         }
     }
 
     /// Whether the replicas whose replies match form a quorum.
-    fn is_met(&self, matching: impl Fn(&ReplicaAnswer) -> bool) -> bool {
-        let mut places = self.places(matching);
-        if self.replicas.has_doubtful() {
-            places = self.replicas.counting(places, self.places(ReplicaAnswer::is_void));
+    fn is_met(&self, matching: impl Fn(&ReplicaReply) -> bool) -> bool {
+        let mut mask = self.mask(matching);
+        if self.replicas.has_possibly_stale() {
+            mask = self.replicas.countable(mask, self.mask(ReplicaReply::has_no_rows));
         }
-        self.quorum.is_met_with(places)
+        self.quorum.is_met_with(mask)
     }
 
     /// The mask of the replicas whose replies match.
-    fn places(&self, matching: impl Fn(&ReplicaAnswer) -> bool) -> u8 {
-        let answers = self.answers.iter().take(self.replicas.len()).enumerate();
-        answers.filter(|(_, answer)| matching(answer)).fold(0, |places, (index, _)| places | bit(index))
-    }
-}
-
-/// The rows of `merged` that `stored` lacks.
-fn missing_in(held: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
-    if held.is_absent() && merged.elements().is_none() {
-        return merged.clone();
-    }
-    let mut missing = RecordBuilder::default();
-    merged.rows_missing_in(held, key).for_each(|row| missing.add(&row));
-    missing.build()
-}
-
-/// Sends `rows` to `node`, which may be this node. Returns `false` if they cannot be sent.
-pub(super) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId, rows: &Record) -> bool {
-    if cx.is_self(node) {
-        let ticket = if request == RequestId::NONE { Ticket::Nobody } else { Ticket::Op(request) };
-        apply_rows(cx.shell, ticket, cx.key, rows);
-        return true;
-    }
-    cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
-}
-
-/// If separate element rows would repeat more bytes of the key name than this, the shell receives one element
-/// patch, which contains the name once.
-const PATCHED_FROM_BYTES: usize = 1 << 20;
-
-/// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
-/// the result of the last row applies to all.
-pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
-    if repeated_name_bytes(key.key, 1) > 0
-        && rows
-            .elements()
-            .is_some_and(|all| repeated_name_bytes(key.key, all.rows().count()) > PATCHED_FROM_BYTES)
-    {
-        return rows.each_row(key, |row| {
-            shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Nobody }, row);
-        });
-    }
-    let mut rows = rows.rows(key).peekable();
-    while let Some(row) = rows.next() {
-        shell.apply(if rows.peek().is_some() { Ticket::Nobody } else { ticket }, &row);
+    fn mask(&self, matching: impl Fn(&ReplicaReply) -> bool) -> u8 {
+        let replies = self.replies.iter().take(self.replicas.len()).enumerate();
+        replies.filter(|(_, reply)| matching(reply)).fold(0, |mask, (index, _)| mask | bit(index))
     }
 }

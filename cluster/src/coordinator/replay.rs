@@ -5,7 +5,7 @@ use gyre_storage::{Hlc, KeyRef, Record};
 use super::Coordinator;
 use super::context::Context;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
-use super::shell::{Shell, Tag, Wanted};
+use super::shell::{ReadMode, Shell, Tag};
 use crate::level::{Consistency, Quorums};
 use crate::message::Message;
 use crate::node::NodeId;
@@ -50,10 +50,10 @@ impl ReplayOp {
         }
         self.record = record.clone();
         // Restart the timeout, because reading a large string takes time.
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         let (key, request) = (cx.key, cx.op.request(SENDING));
         // A fallback deletes its rows after the handoff, so it must send all of them.
-        let is_replica = cx.env.replicas(key, Quorums::Strict).own_place_of(cx.env.config.node).is_some();
+        let is_replica = cx.env.replicas(key, Quorums::Strict).owner_index_of(cx.env.config.node).is_some();
         let is_large = record.bytes() > cx.env.config.large_bytes;
         let record = if is_replica && is_large { record.elements_since(self.since) } else { record };
         let is_sent = cx.send(self.target, &Message::Repair { request, key, record });
@@ -66,19 +66,19 @@ impl Operation for ReplayOp {
         if !cx.env.is_alive(self.target) {
             return Action::fail(Failure::Unavailable { needed: 1, alive: 0 });
         }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
-        match cx.read_here(READING, Wanted::Record, Consistency::One) {
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
+        match cx.read_local(READING, ReadMode::Record, Consistency::One) {
             Some(record) => self.send(cx, record),
             None => Action::Wait,
         }
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        let asked = if response.round == READING { cx.env.config.node } else { self.target };
+        let expected_sender = if response.round == READING { cx.env.config.node } else { self.target };
         match response.content {
-            _ if response.from != asked => Action::Wait,
+            _ if response.from != expected_sender => Action::Wait,
             Content::Found(record) => self.send(cx, record),
-            Content::Applied | Content::Overtaken { .. } => {
+            Content::Applied | Content::Superseded { .. } => {
                 cx.env.statistics.replayed += 1;
                 Action::Finish(Outcome::Replayed(std::mem::take(&mut self.record)))
             }

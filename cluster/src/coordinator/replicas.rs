@@ -5,10 +5,10 @@ use gyre_storage::{KeyRef, Slot};
 use super::context::Environment;
 use crate::level::{Consistency, Quorum, Quorums};
 use crate::message::{HintTargets, Levels};
-use crate::modify::Modify;
 use crate::node::NodeId;
 use crate::outcome::Failure;
-use crate::ring::{PLACES_MAX, Places, bit};
+use crate::ring::{OwnerMasks, PREFERENCE_LIST_LEN_MAX, bit};
+use crate::rmw::Rmw;
 
 /// A snapshot of one key's preference list, taken when the operation starts. Later changes of the ring or of
 /// liveness do not affect operations in flight.
@@ -19,40 +19,50 @@ use crate::ring::{PLACES_MAX, Places, bit};
 /// ring transition, the new owners follow the old ones.
 ///
 /// An owner with a full disk accepts no values, so for such writes it is absent, as if it were down. It takes
-/// part in reads and deletions if too few other replicas remain ([`Replicas::without_room`]).
+/// part in reads and deletions if too few other replicas remain ([`Replicas::for_read_or_delete`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Replicas {
-    contacts: [NodeId; PLACES_MAX],
-    owners: [NodeId; PLACES_MAX],
+    contacts: [NodeId; PREFERENCE_LIST_LEN_MAX],
+    owners: [NodeId; PREFERENCE_LIST_LEN_MAX],
     len: u8,
     /// Positions whose owner receives no row from this operation.
     absent: u8,
     /// Positions whose contact is a fallback.
-    stand_ins: u8,
+    fallbacks: u8,
     /// Positions whose owner is absent only because its disk is full.
     full: u8,
     /// For a read: the positions of returned owners that may lack rows, and of their hint holders
     /// ([`super::hint_holders`]).
     stale: u8,
-    keepers: u8,
+    hint_holders: u8,
     /// The sets of positions in which a quorum is required.
-    places: Places,
+    quorum_masks: OwnerMasks,
 }
 
 /// A placeholder that is not the ID of any node.
-const NOBODY: NodeId = NodeId(0);
+const NO_NODE: NodeId = NodeId(0);
 
 impl Replicas {
-    /// Copies a preference list, truncated to [`PLACES_MAX`] entries. Every owner is its own contact.
-    pub(crate) fn of(list: &[NodeId], places: Places) -> Replicas {
-        let mut contacts = [NOBODY; PLACES_MAX];
+    /// Copies a preference list, truncated to [`PREFERENCE_LIST_LEN_MAX`] entries. Every owner is its own contact.
+    pub(crate) fn of(list: &[NodeId], quorum_masks: OwnerMasks) -> Replicas {
+        let mut contacts = [NO_NODE; PREFERENCE_LIST_LEN_MAX];
         let mut len = 0;
-        for (place, node) in contacts.iter_mut().zip(list) {
-            *place = *node;
+        for (contact, node) in contacts.iter_mut().zip(list) {
+            *contact = *node;
             len += 1;
         }
-        let (absent, stand_ins, full, stale, keepers) = (0, 0, 0, 0, 0);
-        Replicas { contacts, owners: contacts, len, absent, stand_ins, full, stale, keepers, places }
+        let (absent, fallbacks, full, stale, hint_holders) = (0, 0, 0, 0, 0);
+        Replicas {
+            contacts,
+            owners: contacts,
+            len,
+            absent,
+            fallbacks,
+            full,
+            stale,
+            hint_holders,
+            quorum_masks,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -67,12 +77,12 @@ impl Replicas {
 
     /// The contact at position `index`.
     pub(crate) fn contact(&self, index: usize) -> NodeId {
-        self.contacts.get(index).copied().unwrap_or(NOBODY)
+        self.contacts.get(index).copied().unwrap_or(NO_NODE)
     }
 
     /// The owner of position `index`.
     pub(crate) fn owner(&self, index: usize) -> NodeId {
-        self.owners.get(index).copied().unwrap_or(NOBODY)
+        self.owners.get(index).copied().unwrap_or(NO_NODE)
     }
 
     /// The position at which `node` is the contact.
@@ -81,27 +91,30 @@ impl Replicas {
     }
 
     /// The position at which `node` is the contact, unless it is a fallback there.
-    pub(crate) fn own_place_of(&self, node: NodeId) -> Option<usize> {
-        self.index_of(node).filter(|&index| !self.is_stand_in(index))
+    pub(crate) fn owner_index_of(&self, node: NodeId) -> Option<usize> {
+        self.index_of(node).filter(|&index| !self.is_fallback(index))
     }
 
     /// Orders `indexes` stably: up-to-date owners, hint holders, stale owners, and finally fallbacks, which
     /// may not have the key.
-    pub(crate) fn stand_ins_last(
+    pub(crate) fn fallbacks_last(
         self,
-        places: impl Iterator<Item = usize> + Clone,
+        indexes: impl Iterator<Item = usize> + Clone,
     ) -> impl Iterator<Item = usize> + Clone {
-        let (stand_ins, stale, beyond) = (self.stand_ins, self.stale, self.beyond());
-        let of = move |mask: u8| places.clone().filter(move |&index| mask & bit(index) != 0);
-        of(!(stand_ins | stale)).chain(of(beyond)).chain(of(stale)).chain(of(stand_ins & !beyond))
+        let (fallbacks, stale, extra_hint_holders) = (self.fallbacks, self.stale, self.extra_hint_holders());
+        let within = move |mask: u8| indexes.clone().filter(move |&index| mask & bit(index) != 0);
+        within(!(fallbacks | stale))
+            .chain(within(extra_hint_holders))
+            .chain(within(stale))
+            .chain(within(fallbacks & !extra_hint_holders))
     }
 
     /// Marks as stale the returned owners for which `may_hold_hints` reports possible hints. Returns whether there
     /// are any.
-    pub(crate) fn mark_stale(&mut self, may_keep: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn mark_stale(&mut self, may_hold_hints: impl Fn(NodeId) -> bool) -> bool {
         let is_stale = |&index: &usize| {
             let owner = self.owner(index);
-            owner != NOBODY && owner == self.contact(index) && may_keep(owner)
+            owner != NO_NODE && owner == self.contact(index) && may_hold_hints(owner)
         };
         let stale = (0..self.len()).filter(is_stale).fold(0, |mask, index| mask | bit(index));
         self.stale |= stale;
@@ -109,16 +122,16 @@ impl Replicas {
     }
 
     /// Adds `node` as the holder of rows that a stale owner may lack. If it is not a contact yet, it is
-    /// appended after the preference list, unless all [`PLACES_MAX`] positions are in use.
-    pub(crate) fn add_keeper(&mut self, node: NodeId) {
+    /// appended after the preference list, unless all [`PREFERENCE_LIST_LEN_MAX`] positions are in use.
+    pub(crate) fn add_hint_holder(&mut self, node: NodeId) {
         let index = self.index_of(node).unwrap_or(self.len());
         if index == self.len() {
             let Some(contact) = self.contacts.get_mut(index) else { return };
             *contact = node;
             self.len += 1;
-            self.stand_ins |= bit(index);
+            self.fallbacks |= bit(index);
         }
-        self.keepers |= bit(index);
+        self.hint_holders |= bit(index);
     }
 
     pub(crate) fn has_stale(&self) -> bool {
@@ -126,53 +139,56 @@ impl Replicas {
     }
 
     /// Whether some replies do not count on their own in a read: those of stale owners and fallbacks.
-    pub(crate) fn has_doubtful(&self) -> bool {
-        self.doubtful() != 0
+    pub(crate) fn has_possibly_stale(&self) -> bool {
+        self.possibly_stale() != 0
     }
 
-    fn doubtful(&self) -> u8 {
-        self.stale | self.stand_ins
+    fn possibly_stale(&self) -> u8 {
+        self.stale | self.fallbacks
     }
 
     /// Whether position `index` is beyond the preference list.
-    pub(crate) fn is_beyond(&self, index: usize) -> bool {
-        self.beyond() & bit(index) != 0
+    pub(crate) fn is_extra_hint_holder(&self, index: usize) -> bool {
+        self.extra_hint_holders() & bit(index) != 0
     }
 
     /// The positions of hint holders that are not fallbacks for any owner.
-    fn beyond(&self) -> u8 {
-        self.stand_ins & !self.absent
+    fn extra_hint_holders(&self) -> u8 {
+        self.fallbacks & !self.absent
     }
 
     /// The subset of the `replied` positions that counts toward a read quorum. A stale owner or a fallback
     /// may lack writes that other nodes have acknowledged, so it counts only once every live owner and every
     /// hint holder has replied or is `exempt`.
-    pub(crate) fn counting(&self, answered: u8, excused: u8) -> u8 {
-        let witnesses = self.live_owners() | self.keepers;
-        if witnesses & !(answered | excused) == 0 { answered } else { answered & !self.doubtful() }
+    pub(crate) fn countable(&self, replied: u8, exempt: u8) -> u8 {
+        let required = self.live_owners() | self.hint_holders;
+        if required & !(replied | exempt) == 0 { replied } else { replied & !self.possibly_stale() }
     }
 
-    /// `indexes` in the order in which to contact them. Like [`stand_ins_last`](Replicas::stand_ins_last),
+    /// `indexes` in the order in which to contact them. Like [`fallbacks_last`](Replicas::fallbacks_last),
     /// except that during a ring transition the positions that count in both rings come first.
-    pub(crate) fn by_use(self, places: impl Iterator<Item = usize> + Clone) -> impl Iterator<Item = usize> {
-        let Places { old, new } = self.places;
-        let late = if new == 0 { 0 } else { old ^ new };
-        let order = self.stand_ins_last(places);
-        let first = order.clone().filter(move |&index| late & bit(index) == 0);
-        first.chain(order.filter(move |&index| late & bit(index) != 0))
+    pub(crate) fn contact_order(
+        self,
+        indexes: impl Iterator<Item = usize> + Clone,
+    ) -> impl Iterator<Item = usize> {
+        let OwnerMasks { old, new } = self.quorum_masks;
+        let in_one_ring = if new == 0 { 0 } else { old ^ new };
+        let order = self.fallbacks_last(indexes);
+        let first = order.clone().filter(move |&index| in_one_ring & bit(index) == 0);
+        first.chain(order.filter(move |&index| in_one_ring & bit(index) != 0))
     }
 
     /// The replicas of the current ring only, without the new owners of a transition.
     pub(crate) fn owners_only(self) -> Replicas {
-        let Places { old, .. } = self.places;
+        let OwnerMasks { old, .. } = self.quorum_masks;
         // The current owners come first in the list.
         let len = old.trailing_ones().try_into().unwrap_or(self.len);
-        Replicas { len, places: Places { old, new: 0 }, ..self }
+        Replicas { len, quorum_masks: OwnerMasks { old, new: 0 }, ..self }
     }
 
     /// The contacts believed to be alive, in order of primary rank.
-    pub(crate) fn leaders(self) -> impl Iterator<Item = NodeId> {
-        let alive = self.stand_ins_last(0..self.len()).filter(move |&index| self.is_reachable(index));
+    pub(crate) fn primary_candidates(self) -> impl Iterator<Item = NodeId> {
+        let alive = self.fallbacks_last(0..self.len()).filter(move |&index| self.is_reachable(index));
         alive.map(move |index| self.contact(index))
     }
 
@@ -186,30 +202,30 @@ impl Replicas {
         self.absent & bit(index) != 0
     }
 
-    pub(crate) fn has_stand_ins(&self) -> bool {
-        self.stand_ins != 0
+    pub(crate) fn has_fallbacks(&self) -> bool {
+        self.fallbacks != 0
     }
 
     /// Whether the contact at position `index` is a fallback.
-    pub(crate) fn is_stand_in(&self, index: usize) -> bool {
-        self.stand_ins & bit(index) != 0
+    pub(crate) fn is_fallback(&self, index: usize) -> bool {
+        self.fallbacks & bit(index) != 0
     }
 
     /// Whether position `index` has a live contact.
     pub(crate) fn is_reachable(&self, index: usize) -> bool {
-        index < self.len() && (!self.is_absent(index) || self.is_stand_in(index))
+        index < self.len() && (!self.is_absent(index) || self.is_fallback(index))
     }
 
     /// The mask of the positions with a live contact. Fallbacks for full owners do not count: a reader could
     /// not know whether to contact the fallbacks, which have the new rows, or the owners, which have the
     /// rest.
     fn reachable(&self) -> u8 {
-        self.all() & !(self.absent & !(self.stand_ins & !self.full))
+        self.all() & !(self.absent & !(self.fallbacks & !self.full))
     }
 
     /// The mask of the positions whose owner is alive and is its own contact.
     pub(crate) fn live_owners(&self) -> u8 {
-        self.all() & !(self.absent | self.stand_ins)
+        self.all() & !(self.absent | self.fallbacks)
     }
 
     /// Whether the live owners form a majority without fallbacks.
@@ -219,7 +235,7 @@ impl Replicas {
 
     /// The mask of the positions with a live contact, either the owner or a fallback.
     pub(crate) fn live_contacts(&self) -> u8 {
-        self.all() & (!self.absent | self.stand_ins)
+        self.all() & (!self.absent | self.fallbacks)
     }
 
     fn all(&self) -> u8 {
@@ -233,9 +249,9 @@ impl Replicas {
 
     /// The quorum that `level` requires.
     pub(crate) fn quorum(&self, level: Consistency) -> Quorum {
-        let among = |places: u8| Quorum::of(places, level.needed(places.count_ones() as usize));
-        let Places { old, new } = self.places;
-        if new == 0 { among(old) } else { among(old).and(among(new)) }
+        let quorum_of = |mask: u8| Quorum::of(mask, level.needed(mask.count_ones() as usize));
+        let OwnerMasks { old, new } = self.quorum_masks;
+        if new == 0 { quorum_of(old) } else { quorum_of(old).and(quorum_of(new)) }
     }
 
     /// The reason, if any, why a `quorum` of these replicas is unavailable.
@@ -244,7 +260,7 @@ impl Replicas {
         if quorum.is_met_with(self.reachable()) {
             None
         } else if quorum.is_met_with(self.reachable() | self.full) {
-            Some(Failure::DiskFull { needed, taking: alive })
+            Some(Failure::DiskFull { needed, with_space: alive })
         } else {
             Some(Failure::Unavailable { needed, alive })
         }
@@ -252,19 +268,19 @@ impl Replicas {
 
     /// The replica set for an operation that needs no disk space. Includes the full owners if `quorum` cannot
     /// be met without them.
-    pub(crate) fn without_room(self, quorum: Quorum) -> Replicas {
-        if quorum.is_met_with(self.reachable()) { self } else { self.with_full() }
+    pub(crate) fn for_read_or_delete(self, quorum: Quorum) -> Replicas {
+        if quorum.is_met_with(self.reachable()) { self } else { self.with_full_owners() }
     }
 
     /// This replica set with the full owners restored as their own contacts.
-    pub(crate) fn with_full(mut self) -> Replicas {
+    pub(crate) fn with_full_owners(mut self) -> Replicas {
         for (index, (contact, owner)) in self.contacts.iter_mut().zip(self.owners).enumerate() {
             if self.full & bit(index) != 0 {
                 *contact = owner;
             }
         }
         self.absent &= !self.full;
-        self.stand_ins &= !self.full;
+        self.fallbacks &= !self.full;
         self.full = 0;
         self
     }
@@ -274,40 +290,41 @@ impl Replicas {
         self.absent |= bit(index);
         self.full |= if is_full { bit(index) } else { 0 };
         if let Some(contact) = self.contacts.get_mut(index) {
-            *contact = NOBODY;
+            *contact = NO_NODE;
         }
     }
 
     /// Makes `node`, which is not a contact yet, the fallback at position `index`. The owner then receives no
     /// row.
-    pub(crate) fn stand_in(&mut self, index: usize, node: NodeId) {
+    pub(crate) fn set_fallback(&mut self, index: usize, node: NodeId) {
         if let Some(contact) = self.contacts.get_mut(index) {
             *contact = node;
             self.absent |= bit(index);
-            self.stand_ins |= bit(index);
+            self.fallbacks |= bit(index);
         }
     }
 
     /// The position whose contact stores the hint for the absent owner of position `index`: its fallback,
     /// otherwise this node if it has the position `local`, otherwise the first live replica. Each absent owner
     /// thus has exactly one hint holder, which receives the row anyway.
-    pub(crate) fn holder(&self, index: usize, here: Option<usize>) -> Option<usize> {
-        if self.is_stand_in(index) {
+    pub(crate) fn hint_holder_index(&self, index: usize, local: Option<usize>) -> Option<usize> {
+        if self.is_fallback(index) {
             return Some(index);
         }
-        here.or_else(|| (0..self.len()).find(|&other| self.is_reachable(other)))
+        local.or_else(|| (0..self.len()).find(|&other| self.is_reachable(other)))
     }
 
     /// The owners for which the contact at position `index` stores hints, written into `ids`.
     pub(crate) fn hints_at<'a>(
         &self,
         index: usize,
-        here: Option<usize>,
-        ids: &'a mut [[u8; 8]; PLACES_MAX],
+        local: Option<usize>,
+        ids: &'a mut [[u8; 8]; PREFERENCE_LIST_LEN_MAX],
     ) -> HintTargets<'a> {
-        let kept = (0..self.len()).filter(|&at| self.is_absent(at) && self.holder(at, here) == Some(index));
+        let targets = (0..self.len())
+            .filter(|&at| self.is_absent(at) && self.hint_holder_index(at, local) == Some(index));
         let mut count = 0;
-        for (id, absent) in ids.iter_mut().zip(kept) {
+        for (id, absent) in ids.iter_mut().zip(targets) {
             *id = self.owner(absent).0.to_le_bytes();
             count += 1;
         }
@@ -320,25 +337,25 @@ impl Environment {
     pub(crate) fn replicas(&self, key: KeyRef<'_>, quorums: Quorums) -> Replicas {
         let mut replicas = self.replicas_of(key.slot());
         if replicas.has_absent() && quorums == Quorums::Sloppy {
-            self.add_stand_ins(&mut replicas, key.slot());
+            self.add_fallbacks(&mut replicas, key.slot());
         }
         replicas
     }
 
     /// The replica set of `key` for `rmw`, and the quorum that it needs.
-    pub(crate) fn places(&self, key: KeyRef<'_>, modify: &Modify<'_>, levels: Levels) -> (Replicas, Quorum) {
+    pub(crate) fn rmw_replicas(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> (Replicas, Quorum) {
         let replicas = self.replicas(key, levels.quorums);
         let quorum = replicas.quorum(levels.read.max(levels.write));
         // `needs_space` inspects every command, so call it only if an owner is full.
-        let is_for_full = replicas.full != 0 && !modify.takes_room();
-        (if is_for_full { replicas.without_room(quorum) } else { replicas }, quorum)
+        let may_use_full_owners = replicas.full != 0 && !rmw.needs_space();
+        (if may_use_full_owners { replicas.for_read_or_delete(quorum) } else { replicas }, quorum)
     }
 
     /// The replica set of `slot`, with the replicas that accept no writes marked as absent.
     pub(crate) fn replicas_of(&self, slot: Slot) -> Replicas {
-        let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.places(slot));
-        if !self.peers.is_complete {
-            for (index, node) in replicas.iter().filter(|&(_, node)| !self.takes_rows(node)) {
+        let mut replicas = Replicas::of(self.ring.replicas(slot), self.ring.owner_masks(slot));
+        if !self.peers.are_all_writable {
+            for (index, node) in replicas.iter().filter(|&(_, node)| !self.accepts_writes(node)) {
                 replicas.mark_absent(index, self.is_alive(node));
             }
         }
@@ -347,12 +364,12 @@ impl Environment {
 
     /// Assigns each absent owner the next live node clockwise that is not a contact yet, while such nodes
     /// remain. Owners that are down come first, since a full one can still reply itself.
-    fn add_stand_ins(&self, replicas: &mut Replicas, slot: Slot) {
-        let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.takes_rows(node));
+    fn add_fallbacks(&self, replicas: &mut Replicas, slot: Slot) {
+        let mut fallbacks = self.ring.fallbacks(slot).filter(|&node| self.accepts_writes(node));
         for mask in [replicas.absent & !replicas.full, replicas.full] {
             for index in (0..replicas.len()).filter(|&index| mask & bit(index) != 0) {
                 let Some(node) = fallbacks.next() else { return };
-                replicas.stand_in(index, node);
+                replicas.set_fallback(index, node);
             }
         }
     }
@@ -362,10 +379,10 @@ impl Environment {
 mod tests {
     use super::*;
 
-    fn hints(replicas: &Replicas, here: Option<usize>) -> Vec<(usize, u64)> {
-        let mut ids = [[0; 8]; PLACES_MAX];
+    fn hints(replicas: &Replicas, local: Option<usize>) -> Vec<(usize, u64)> {
+        let mut ids = [[0; 8]; PREFERENCE_LIST_LEN_MAX];
         let at =
-            |index| replicas.hints_at(index, here, &mut ids).iter().map(|node| (index, node.0)).collect();
+            |index| replicas.hints_at(index, local, &mut ids).iter().map(|node| (index, node.0)).collect();
         (0..replicas.len())
             .flat_map({
                 let mut at = at;
@@ -375,54 +392,60 @@ mod tests {
     }
 
     #[test]
-    fn every_absent_owner_has_exactly_one_holder() {
-        let mut replicas = Replicas::of(&[NodeId(1), NodeId(2), NodeId(3)], Places { old: 0b111, new: 0 });
+    fn every_absent_owner_has_exactly_one_hint_holder() {
+        let mut replicas =
+            Replicas::of(&[NodeId(1), NodeId(2), NodeId(3)], OwnerMasks { old: 0b111, new: 0 });
         assert_eq!((hints(&replicas, Some(0)), replicas.reachable().count_ones()), (vec![], 3));
         replicas.mark_absent(1, false);
         assert_eq!(replicas.index_of(NodeId(2)), None);
         assert_eq!(hints(&replicas, Some(2)), [(2, 2)], "without a fallback, this node holds the hint");
         assert_eq!(hints(&replicas, None), [(0, 2)], "otherwise the first live replica holds it");
-        replicas.stand_in(1, NodeId(9));
+        replicas.set_fallback(1, NodeId(9));
         replicas.mark_absent(0, false);
         assert_eq!(hints(&replicas, None), [(1, 1), (1, 2)], "the only fallback holds both hints");
         assert_eq!(
             (replicas.reachable().count_ones(), replicas.index_of(NodeId(9)), replicas.index_of(NodeId(2))),
             (2, Some(1), None)
         );
-        replicas.stand_in(0, NodeId(8));
+        replicas.set_fallback(0, NodeId(8));
         assert_eq!(hints(&replicas, Some(2)), [(0, 1), (1, 2)]);
-        assert_eq!(replicas.leaders().collect::<Vec<_>>(), [NodeId(3), NodeId(8), NodeId(9)]);
+        assert_eq!(replicas.primary_candidates().collect::<Vec<_>>(), [NodeId(3), NodeId(8), NodeId(9)]);
     }
 
     #[test]
-    fn full_owners_have_a_part_in_what_takes_no_room_if_there_are_too_few_others() {
-        let mut replicas = Replicas::of(&[NodeId(1), NodeId(2), NodeId(3)], Places { old: 0b111, new: 0 });
+    fn full_owners_serve_reads_and_deletions_only_if_the_quorum_needs_them() {
+        let mut replicas =
+            Replicas::of(&[NodeId(1), NodeId(2), NodeId(3)], OwnerMasks { old: 0b111, new: 0 });
         let majority = replicas.quorum(Consistency::Quorum);
         replicas.mark_absent(0, true);
-        replicas.stand_in(0, NodeId(9));
+        replicas.set_fallback(0, NodeId(9));
         assert_eq!(
             (replicas.reachable().count_ones(), replicas.full().collect::<Vec<_>>()),
             (2, vec![NodeId(1)])
         );
-        assert_eq!(replicas.without_room(majority), replicas, "the two other replicas form a majority");
+        assert_eq!(replicas.for_read_or_delete(majority), replicas, "the two other replicas form a majority");
         replicas.mark_absent(1, false);
-        replicas.stand_in(1, NodeId(8));
+        replicas.set_fallback(1, NodeId(8));
         assert_eq!(
-            replicas.without_room(majority),
+            replicas.for_read_or_delete(majority),
             replicas,
             "the fallback for a node that is down counts toward the quorum"
         );
-        let all = replicas.without_room(replicas.quorum(Consistency::All));
-        assert_eq!(all.leaders().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);
+        let all = replicas.for_read_or_delete(replicas.quorum(Consistency::All));
+        assert_eq!(all.primary_candidates().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(8)]);
         assert_eq!((all.reachable().count_ones(), all.full().count()), (3, 0));
     }
 
     #[test]
-    fn without_anybody_alive_nobody_keeps_a_hint() {
-        let mut replicas = Replicas::of(&[NodeId(1)], Places { old: 1, new: 0 });
+    fn without_a_live_node_there_is_no_hint_holder() {
+        let mut replicas = Replicas::of(&[NodeId(1)], OwnerMasks { old: 1, new: 0 });
         replicas.mark_absent(0, false);
         assert_eq!(
-            (hints(&replicas, None), replicas.reachable().count_ones(), replicas.leaders().count()),
+            (
+                hints(&replicas, None),
+                replicas.reachable().count_ones(),
+                replicas.primary_candidates().count()
+            ),
             (vec![], 0, 0)
         );
     }

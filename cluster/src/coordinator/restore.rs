@@ -40,10 +40,10 @@ impl RestoreOp {
 impl Operation for RestoreOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
         let replicas = cx.env.replicas(cx.key, Quorums::Strict);
-        if let Some(failure) = cx.env.refusal(&replicas, replicas.quorum(Consistency::All)) {
+        if let Some(failure) = cx.env.admission_error(&replicas, replicas.quorum(Consistency::All)) {
             return Action::fail(failure);
         }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         self.awaited = replicas.iter().map(|(_, node)| node).collect();
         self.needed = self.awaited.len();
         let request = cx.op.request(0);
@@ -55,7 +55,7 @@ impl Operation for RestoreOp {
         if !self.awaited.contains(&response.from) {
             return Action::Wait;
         }
-        if !matches!(response.content, Content::Applied | Content::Overtaken { .. }) {
+        if !matches!(response.content, Content::Applied | Content::Superseded { .. }) {
             return self.on_deadline(cx);
         }
         self.awaited.retain(|node| *node != response.from);

@@ -10,14 +10,14 @@ use gyre_storage::{KeyRef, KeysPage, LiveKey, SLOTS, Slot};
 
 use super::Coordinator;
 use super::context::Context;
-use super::kept::NO_KEY;
 use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use super::replicas::Replicas;
+use super::rmw_buf::NO_KEY;
 use super::shell::{Shell, Tag, Ticket};
 use crate::level::{Consistency, Level, Quorum};
 use crate::message::{Message, ScanRange};
 use crate::outcome::Outcome;
-use crate::ring::{Places, Ring, bit};
+use crate::ring::{OwnerMasks, Ring, bit};
 use crate::time::Now;
 
 /// The first position prefix past the end of the ring.
@@ -49,14 +49,14 @@ impl Coordinator {
         let scan = Box::new(ScanOp {
             keys_max: keys_max.max(1),
             keys: Vec::new(),
-            doubtful: Vec::new(),
+            unresolved: Vec::new(),
             level,
             from,
             end,
             round: 0,
             pages_done: 0,
-            is_cut: false,
-            replicas: Replicas::of(&[], Places { old: 0, new: 0 }),
+            is_truncated: false,
+            replicas: Replicas::of(&[], OwnerMasks { old: 0, new: 0 }),
             quorum: Quorum::of(0, 0),
             range: ScanRange { db, from, end, keys_max: 0, bytes_max: PAGE_BYTES_MAX },
             pages: Vec::new(),
@@ -69,7 +69,7 @@ impl Coordinator {
 #[derive(Debug)]
 enum Page {
     Idle,
-    Asked,
+    Requested,
     Read(KeysPage),
     Failed,
 }
@@ -80,14 +80,14 @@ pub(crate) struct ScanOp {
     /// The approximate number of keys to collect before returning.
     keys_max: usize,
     keys: Vec<LiveKey>,
-    doubtful: Vec<Vec<u8>>,
+    unresolved: Vec<Vec<u8>>,
     level: Consistency,
     from: u64,
     end: u64,
     round: u8,
     pages_done: usize,
     /// Whether the last page stopped before the end of its range, because it was full or took too long.
-    is_cut: bool,
+    is_truncated: bool,
     replicas: Replicas,
     quorum: Quorum,
     /// The range currently requested from the replicas.
@@ -98,20 +98,20 @@ pub(crate) struct ScanOp {
 impl ScanOp {
     /// Starts the next page, or finishes the scan. Every page has its own deadline.
     fn next_page(&mut self, cx: &mut Context<'_>) -> Action {
-        cx.deadline = cx.env.timers.scans.begin(cx.now.mono, cx.op);
-        let found = self.keys.len() + self.doubtful.len();
-        let is_over = self.from >= self.end;
-        if is_over || self.is_cut || found >= self.keys_max || self.pages_done >= PAGES_MAX {
+        cx.deadline = cx.env.timers.scans.start(cx.now.mono, cx.op);
+        let found = self.keys.len() + self.unresolved.len();
+        let is_finished = self.from >= self.end;
+        if is_finished || self.is_truncated || found >= self.keys_max || self.pages_done >= PAGES_MAX {
             return Action::Finish(Outcome::Scanned {
                 keys: std::mem::take(&mut self.keys),
-                doubtful: std::mem::take(&mut self.doubtful),
-                next: (!is_over).then_some(self.from),
+                unresolved: std::mem::take(&mut self.unresolved),
+                next: (!is_finished).then_some(self.from),
             });
         }
         let slot = Slot::try_from(self.from >> SLOT_SHIFT).unwrap_or(SLOTS - 1);
         let replicas = cx.env.replicas_of(slot).owners_only();
         self.quorum = replicas.quorum(self.level);
-        self.replicas = replicas.without_room(self.quorum);
+        self.replicas = replicas.for_read_or_delete(self.quorum);
         if let Some(failure) = self.replicas.unavailable(self.quorum) {
             return Action::fail(failure);
         }
@@ -121,8 +121,8 @@ impl ScanOp {
         self.round = self.round.wrapping_add(1);
         self.pages = self.replicas.iter().map(|_| Page::Idle).collect();
         // Prefer this node if it is a replica, which saves a message.
-        if let Some(here) = self.replicas.index_of(cx.env.config.node) {
-            self.ask(cx, here);
+        if let Some(local) = self.replicas.index_of(cx.env.config.node) {
+            self.request_page(cx, local);
         }
         self.advance(cx)
     }
@@ -132,20 +132,20 @@ impl ScanOp {
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         for index in 0..self.replicas.len() {
             let is_idle = matches!(self.pages.get(index), Some(Page::Idle));
-            let expected = self.places(|page| matches!(page, Page::Asked | Page::Read(_)));
+            let expected = self.mask(|page| matches!(page, Page::Requested | Page::Read(_)));
             if is_idle && !self.quorum.is_met_with(expected) {
-                self.ask(cx, index);
+                self.request_page(cx, index);
             }
         }
-        if self.quorum.is_met_with(self.places(|page| matches!(page, Page::Read(_)))) {
+        if self.quorum.is_met_with(self.mask(|page| matches!(page, Page::Read(_)))) {
             self.end_page();
             return self.next_page(cx);
         }
-        let expected = self.places(|page| matches!(page, Page::Asked | Page::Read(_)));
+        let expected = self.mask(|page| matches!(page, Page::Requested | Page::Read(_)));
         if self.quorum.is_met_with(expected) { Action::Wait } else { self.on_deadline(cx) }
     }
 
-    fn ask(&mut self, cx: &mut Context<'_>, index: usize) {
+    fn request_page(&mut self, cx: &mut Context<'_>, index: usize) {
         let (node, request, range) = (self.replicas.contact(index), cx.op.request(self.round), self.range);
         let is_sent = if cx.is_self(node) {
             cx.shell.scan(Ticket::Op(request), &range);
@@ -154,14 +154,14 @@ impl ScanOp {
             cx.send(node, &Message::Scan { request, range })
         };
         if let Some(page) = self.pages.get_mut(index) {
-            *page = if is_sent { Page::Asked } else { Page::Failed };
+            *page = if is_sent { Page::Requested } else { Page::Failed };
         }
     }
 
     /// The mask of the replicas whose pages match.
-    fn places(&self, matching: fn(&Page) -> bool) -> u8 {
+    fn mask(&self, matching: fn(&Page) -> bool) -> u8 {
         let matching = self.pages.iter().enumerate().filter(|(_, page)| matching(page));
-        matching.fold(0, |places, (index, _)| places | bit(index))
+        matching.fold(0, |mask, (index, _)| mask | bit(index))
     }
 
     /// Merges the received pages up to the end of the shortest, where the scan then resumes.
@@ -178,7 +178,7 @@ impl ScanOp {
                 self.compare(pages);
             }
         }
-        self.is_cut = self.from < self.range.end;
+        self.is_truncated = self.from < self.range.end;
         self.pages_done += 1;
     }
 
@@ -193,12 +193,12 @@ impl ScanOp {
                 found.entry((prefix, key.name.clone())).or_default().push(key);
             }
         }
-        for ((_, name), mut same) in found {
-            let Some(key) = same.pop() else { continue };
-            if same.len() + 1 == replicas && same.iter().all(|other| *other == key) {
+        for ((_, name), mut entries) in found {
+            let Some(key) = entries.pop() else { continue };
+            if entries.len() + 1 == replicas && entries.iter().all(|other| *other == key) {
                 self.keys.push(key);
             } else {
-                self.doubtful.push(name);
+                self.unresolved.push(name);
             }
         }
     }
@@ -210,8 +210,8 @@ impl Operation for ScanOp {
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        let index = self.replicas.index_of(response.from).filter(|_| response.is_of(self.round));
-        let Some(page @ Page::Asked) = index.and_then(|index| self.pages.get_mut(index)) else {
+        let index = self.replicas.index_of(response.from).filter(|_| response.applies_to(self.round));
+        let Some(page @ Page::Requested) = index.and_then(|index| self.pages.get_mut(index)) else {
             return Action::Wait;
         };
         // A page must advance the cursor, or the scan would never end.
@@ -224,7 +224,7 @@ impl Operation for ScanOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        let done = self.places(|page| matches!(page, Page::Read(_)));
+        let done = self.mask(|page| matches!(page, Page::Read(_)));
         Action::time_out(self.quorum.needed(), done.count_ones() as usize)
     }
 }

@@ -1,17 +1,17 @@
 //! Serves requests from other coordinators. As a replica, this node stores rows and returns records, scan
 //! pages and its clock. As the primary of a key, it executes forwarded read-modify-writes.
 
-use gyre_storage::{Cell, Extent, KeyRef};
+use gyre_storage::{Cell, KeyRef, Projection};
 
 use super::Coordinator;
-use super::accept::Offer;
+use super::cas_replica::CasCondition;
 use super::forward::Forwarder;
-use super::lead::Failover;
 use super::operation::{Content, Origin};
+use super::primary::Failover;
 use super::read::apply_rows;
 use super::scan::{PAGE_BYTES_MAX, PREFIX_END};
-use super::shell::{LinkId, PeerAnswer, Shell, Ticket};
-use super::write::keep_hints;
+use super::shell::{LinkId, PeerReplyKind, Shell, Ticket};
+use super::write::store_hints;
 use crate::level::Level;
 use crate::message::{Message, Reason, RequestId, ScanRange};
 use crate::node::NodeId;
@@ -32,83 +32,86 @@ impl Coordinator {
         message: Message<'_>,
     ) {
         self.env.statistics.served += 1;
-        let ticket = |request, answer| Ticket::Peer { link, request, answer };
+        let ticket = |request, reply_kind| Ticket::Peer { link, request, reply_kind };
         match message {
             Message::Apply { request, row, hints } => {
-                let is_overtaken = row.cell == Cell::Register && shell.may_have_newer(&row);
-                let answer = if is_overtaken { PeerAnswer::Overtaken } else { PeerAnswer::Applied };
-                shell.apply(ticket(request, answer), &row);
-                keep_hints(shell, self.env.config.node, &row, hints);
+                let is_superseded = row.cell == Cell::Register && shell.may_have_newer(&row);
+                let reply_kind =
+                    if is_superseded { PeerReplyKind::Superseded } else { PeerReplyKind::Applied };
+                shell.apply(ticket(request, reply_kind), &row);
+                store_hints(shell, self.env.config.node, &row, hints);
             }
-            Message::Change { request, asked_at, made_from, mode, quorums, row } => {
-                let offer = Offer::new(row.version, asked_at, made_from, quorums);
-                self.accept(shell, now, from, (link, request), (offer, mode), &row);
+            Message::Cas { request, requested_at, expected_digest, mode, quorums, row } => {
+                let condition = CasCondition::new(row.version, requested_at, expected_digest, quorums);
+                self.serve_cas(shell, now, from, (link, request), (condition, mode), &row);
             }
             Message::Prepare { request, bytes } => {
                 self.serve_prepare(shell, now, from, (link, request), bytes);
             }
-            Message::Settle { request, held, is_decided } => {
-                self.settle(shell, now, from, (link, request), held, is_decided);
+            Message::CasDecision { request, prepared_id, is_commit } => {
+                self.serve_cas_decision(shell, now, from, (link, request), prepared_id, is_commit);
             }
-            Message::KeepHint { target, key, missed } if target != self.env.config.node => {
-                shell.hint(target, key, missed);
+            Message::StoreHint { target, key, missed } if target != self.env.config.node => {
+                shell.store_hint(target, key, missed);
             }
             Message::Repair { request: RequestId::NONE, key, record } => {
-                apply_rows(shell, Ticket::Nobody, key, &record);
+                apply_rows(shell, Ticket::Ignored, key, &record);
             }
             Message::Repair { request, record, .. } if record.is_absent() => {
                 shell.respond(link, &Message::Applied { request });
             }
             Message::Repair { request, key, record } => {
-                apply_rows(shell, ticket(request, PeerAnswer::Applied), key, &record);
+                apply_rows(shell, ticket(request, PeerReplyKind::Applied), key, &record);
             }
             Message::Read { request, level, key } => {
-                let up_to = PeerAnswer::FoundUpTo { bytes: self.env.config.large_bytes };
-                let is_up_to = key.extent == Extent::Ready;
-                let answer = if is_up_to { up_to } else { PeerAnswer::Found };
-                self.serve_read(shell, now, ticket(request, answer), key, level);
+                let size_limited = PeerReplyKind::FoundUpTo { bytes: self.env.config.large_bytes };
+                let is_size_limited = key.projection == Projection::WholeIfReady;
+                let reply_kind = if is_size_limited { size_limited } else { PeerReplyKind::Found };
+                self.serve_read(shell, now, ticket(request, reply_kind), key, level);
             }
             Message::Digest { request, level, key } => {
-                self.serve_read(shell, now, ticket(request, PeerAnswer::Digested), key, level);
+                self.serve_read(shell, now, ticket(request, PeerReplyKind::DigestReply), key, level);
             }
-            Message::TakeOver { key_hash, asked_at } => shell.take_over(key_hash, asked_at),
-            Message::Modify {
+            Message::Failover { key_hash, requested_at } => shell.record_failover(key_hash, requested_at),
+            Message::Rmw {
                 request,
                 key,
                 deadline,
-                asked_at,
+                requested_at,
                 former_primary,
                 may_fail_over,
                 levels,
-                modify,
+                rmw,
             } => {
-                let replicas = self.env.led_here(key, &modify, levels).filter(|_| now.wall <= deadline);
+                let replicas =
+                    self.env.replicas_as_primary(key, &rmw, levels).filter(|_| now.wall <= deadline);
                 // A row that only fallbacks store is invisible to the next primary, which would repeat the RMW.
                 let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
                 };
-                let forwarder = Some(Forwarder { node: from, deadline, asked_at, may_fail_over });
-                let taken_over = former_primary.map(|former_primary| Failover { former_primary, asked_at });
+                let forwarder = Some(Forwarder { node: from, deadline, requested_at, may_fail_over });
+                let failed_over =
+                    former_primary.map(|former_primary| Failover { former_primary, requested_at });
                 let origin = Origin::Peer { link, request };
-                let modify = (&modify, levels, replicas);
-                self.lead_here(shell, now, (origin, forwarder, taken_over), key, modify);
+                let rmw = (&rmw, levels, replicas);
+                self.execute_rmw(shell, now, (origin, forwarder, failed_over), key, rmw);
             }
             Message::Scan { request, range } => {
                 let end = range.end.min(PREFIX_END);
                 let keys_max = range.keys_max.clamp(1, PAGE_KEYS_MAX);
                 let bytes_max = range.bytes_max.clamp(1, PAGE_BYTES_MAX);
                 let range = ScanRange { end, keys_max, bytes_max, ..range };
-                shell.scan(ticket(request, PeerAnswer::Scanned), &range);
+                shell.scan(ticket(request, PeerReplyKind::Scanned), &range);
             }
-            Message::Count { request, slots } => shell.count(ticket(request, PeerAnswer::Counted), &slots),
+            Message::Count { request, slots } => shell.count(ticket(request, PeerReplyKind::Counted), &slots),
             Message::ClockRead { request } => {
                 shell.respond(link, &Message::ClockReply { request, clock: self.env.clock.now() });
             }
-            Message::Horizon { request, databases, version } => {
+            Message::Flush { request, databases, version } => {
                 // Make all later writes of this node newer than the flush version.
                 let _ = self.env.clock.observe(version.hlc, now.wall);
-                shell.set_horizon(ticket(request, PeerAnswer::HorizonSet), databases, version);
+                shell.set_flush_version(ticket(request, PeerReplyKind::Flushed), databases, version);
             }
             _ => {}
         }
@@ -117,30 +120,34 @@ impl Coordinator {
     /// Serves a peer's request for a record or its digest.
     fn serve_read(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket, key: KeyRef<'_>, level: Level) {
         if let Some(record) = self.env.read_committed(shell, now.mono, ticket, key, level) {
-            self.done(shell, now, ticket, Ok(Content::Found(record)));
+            self.on_store_result(shell, now, ticket, Ok(Content::Found(record)));
         }
     }
 }
 
 /// Converts the store's result into the reply to a peer's request.
-pub(super) fn answer(request: RequestId, wanted: PeerAnswer, content: Content) -> Message<'static> {
-    match (content, wanted) {
-        (Content::Found(record), PeerAnswer::Digested) => {
-            Message::Digested { request, digest: record.digest() }
+pub(super) fn reply_message(
+    request: RequestId,
+    reply_kind: PeerReplyKind,
+    content: Content,
+) -> Message<'static> {
+    match (content, reply_kind) {
+        (Content::Found(record), PeerReplyKind::DigestReply) => {
+            Message::DigestReply { request, digest: record.digest() }
         }
-        (Content::Found(record), PeerAnswer::FoundUpTo { bytes })
+        (Content::Found(record), PeerReplyKind::FoundUpTo { bytes })
             if record.elements().is_some() && record.bytes() > bytes =>
         {
-            Message::Failed { request, reason: Reason::Large }
+            Message::Failed { request, reason: Reason::LargeCollection }
         }
         (Content::Found(record), _) => Message::Found { request, record },
-        (Content::Applied, PeerAnswer::Overtaken) => Message::Overtaken { request, by_change: false },
-        (Content::Overtaken { by_change }, _) => Message::Overtaken { request, by_change },
-        (Content::Applied, PeerAnswer::HorizonSet) => Message::HorizonSet { request },
+        (Content::Applied, PeerReplyKind::Superseded) => Message::Superseded { request, by_rmw: false },
+        (Content::Superseded { by_rmw }, _) => Message::Superseded { request, by_rmw },
+        (Content::Applied, PeerReplyKind::Flushed) => Message::Flushed { request },
         (Content::Applied, _) => Message::Applied { request },
         (Content::Scanned(page), _) => Message::Scanned { request, page },
         (Content::Counted(counts), _) => Message::Counted { request, counts },
-        (Content::Refused(reason), _) => Message::Failed { request, reason },
+        (Content::Failed(reason), _) => Message::Failed { request, reason },
         (other, _) => unreachable!("unexpected result from the store: {other:?}"),
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gyre_storage::{Hlc, KeyRef, Record, Row, Slot, SlotSet, Version};
 
-use super::locks::{Claim, Lock};
+use super::locks::{LockRequest, LockResult};
 use crate::message::{Message, RequestId, ScanRange};
-use crate::modify::Crowd;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 use crate::receipt::Receipt;
+use crate::rmw::SiblingAlert;
 use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::TransactionId;
@@ -57,7 +57,7 @@ impl OpId {
 
 /// The part of a key's record that a read needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum ReadMode {
     /// The whole record.
     Record,
     /// Only the rows and their versions. The value of a large string may be omitted, because reading half a
@@ -77,33 +77,33 @@ pub enum Ticket {
         /// The link for the reply.
         link: LinkId,
         request: RequestId,
-        answer: PeerAnswer,
+        reply_kind: PeerReplyKind,
     },
     /// For a row accepted by compare-and-set: the coordinator unlocks the key and replies to the peer.
-    Accepted { link: LinkId, request: RequestId, key_hash: u64 },
+    CasAccepted { link: LinkId, request: RequestId, key_hash: u64 },
     /// For the write of a transaction's intent, record or rows.
     Transaction(TransactionId),
     /// For the deletion of an entry of the transaction log.
     LogDeletion(LogKey),
     /// No result is needed; delivering one is harmless.
-    Nobody,
+    Ignored,
 }
 
 /// The type of the reply to a peer's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerAnswer {
+pub enum PeerReplyKind {
     /// [`Message::Applied`].
     Applied,
     /// [`Message::Superseded`].
-    Overtaken,
+    Superseded,
     /// [`Message::Flushed`].
-    HorizonSet,
+    Flushed,
     /// [`Message::Found`].
     Found,
     /// Like `Found`, but fails if the record is a collection larger than `bytes`.
     FoundUpTo { bytes: usize },
     /// [`Message::DigestReply`].
-    Digested,
+    DigestReply,
     /// [`Message::Scanned`].
     Scanned,
     /// [`Message::Counted`].
@@ -131,12 +131,12 @@ pub trait Shell {
 
     /// Announces that the next values to be sent and stored may be slices of `string`, so that the shell can
     /// share a large buffer instead of copying it.
-    fn lend(&mut self, string: &Arc<Vec<u8>>) {
+    fn share_buffer(&mut self, string: &Arc<Vec<u8>>) {
         let _ = string;
     }
 
     /// Returns an owned `value`: a copy, or a shared slice of its buffer.
-    fn keep(&mut self, value: &[u8]) -> Bytes {
+    fn retain_value(&mut self, value: &[u8]) -> Bytes {
         Bytes::copy_from_slice(value)
     }
 
@@ -145,22 +145,22 @@ pub trait Shell {
     fn may_have_newer(&self, row: &Row<'_>) -> bool;
 
     /// Announces a read-modify-write (RMW) of `key` with `version`, before it reads the key. From now on, the
-    /// commit of an older string of this key is reported by [`applied_behind_change`]. Returns whether
+    /// commit of an older string of this key is reported by [`applied_superseded`]. Returns whether
     /// `version` is newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
     ///
-    /// [`applied_behind_change`]: super::Coordinator::applied_behind_change
-    fn begin_change(&mut self, key: KeyRef<'_>, version: Version) -> bool;
+    /// [`applied_superseded`]: super::Coordinator::applied_superseded
+    fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool;
 
     /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
     /// have its row or still receive it. The mark may also cover other keys.
-    fn doubt(&mut self, key: KeyRef<'_>, version: Version);
+    fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version);
 
     /// Records a primary failover for the RMWs requested up to `requested_at` on all keys that hash to
     /// `key_hash`. The mark may also cover other keys.
-    fn take_over(&mut self, key_hash: u64, asked_at: Hlc);
+    fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
     /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at `requested_at`.
-    fn is_taken_over(&self, key_hash: u64, asked_at: Hlc) -> bool;
+    fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
     /// Adds `row` to the current batch. The shell calls [`applied`](super::Coordinator::applied) once the
     /// batch has committed or failed, unless the ticket is [`Ticket::Ignored`]. The rows of one event-loop
@@ -170,7 +170,7 @@ pub trait Shell {
     /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint joins the current
     /// batch, so it is stored together with the rows added before it. If the store has no capacity for it,
     /// the effect is that of [`drop_hint`](Shell::drop_hint), and no operation fails.
-    fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version);
+    fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version);
 
     /// Reports that a node lacks the row of `key` with the version `missed`, and that no hint can be stored.
     /// The shell counts this and marks the key's slot for repair, durably with the current batch.
@@ -187,7 +187,7 @@ pub trait Shell {
     fn is_complete(&self, slot: Slot) -> bool;
 
     /// Whether this node may write its own cells: see [`gyre_storage::Store::accepts_own_cells`].
-    fn accepts_rows(&self) -> bool {
+    fn accepts_own_cells(&self) -> bool {
         true
     }
 
@@ -205,17 +205,17 @@ pub trait Shell {
 
     /// Durably raises the flush version of `databases` to at least `version` and records it in the topology
     /// document, then calls [`applied`](super::Coordinator::applied).
-    fn set_horizon(&mut self, ticket: Ticket, databases: Databases, version: Version);
+    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version);
 
     /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO order.
     /// All workers of the node share the locks.
-    fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock;
+    fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult;
 
     /// Like [`lock`](Shell::lock), for an RMW whose primary is this node. The shell may defer granting a free
     /// lock until it has processed the other inputs of this event-loop iteration. RMWs of the same key then
     /// join the group, and the memory accesses for other keys overlap with this one's.
-    fn lock_soon(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
-        self.lock(key_hash, op, claim)
+    fn lock_deferred(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
+        self.lock(key_hash, op, lock_request)
     }
 
     /// Releases the lock.
@@ -230,7 +230,7 @@ pub trait Shell {
 
     /// Reports that a write of `key` with a context has left many siblings, or has merged them because there
     /// were too many. The shell should alert the operator.
-    fn crowded(&mut self, key: KeyRef<'_>, crowd: Crowd) {
-        let _ = (key, crowd);
+    fn report_siblings(&mut self, key: KeyRef<'_>, sibling_alert: SiblingAlert) {
+        let _ = (key, sibling_alert);
     }
 }

@@ -1,9 +1,9 @@
 //! Coordinator statistics.
 
 use crate::level::Consistency;
-use crate::modify::Crowd;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
+use crate::rmw::SiblingAlert;
 
 /// The classes by which operations are counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,21 +12,21 @@ pub enum OperationClass {
     /// Blind writes.
     Write,
     /// Read-modify-writes, counted on the client's node.
-    Modify,
+    Rmw,
     /// Scans, counts, FLUSHDB and the like.
     Admin,
 }
 
 impl OperationClass {
     pub const ALL: [OperationClass; 4] =
-        [OperationClass::Read, OperationClass::Write, OperationClass::Modify, OperationClass::Admin];
+        [OperationClass::Read, OperationClass::Write, OperationClass::Rmw, OperationClass::Admin];
 
     /// The name of the class in metrics.
     pub const fn name(self) -> &'static str {
         match self {
             OperationClass::Read => "read",
             OperationClass::Write => "write",
-            OperationClass::Modify => "rmw",
+            OperationClass::Rmw => "rmw",
             OperationClass::Admin => "admin",
         }
     }
@@ -34,9 +34,9 @@ impl OperationClass {
 
 /// The outcome counts for one class and level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Ends {
+pub struct OutcomeCounts {
     /// Completed operations, including those that returned an error because of the data they read.
-    pub done: u64,
+    pub completed: u64,
     /// [`Failure::Unavailable`] or [`Failure::DiskFull`].
     pub unavailable: u64,
     /// [`Failure::Timeout`].
@@ -48,9 +48,9 @@ pub struct Ends {
 /// The coordinator's monotonic counters since its creation, and the peers that are currently unresponsive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Statistics {
-    ends: [[Ends; 3]; 4],
+    outcomes: [[OutcomeCounts; 3]; 4],
     /// Linked peers that requests currently skip because their links have stalled, in ascending order.
-    pub silent: Vec<NodeId>,
+    pub unresponsive: Vec<NodeId>,
     /// Reads whose replicas disagreed.
     pub digest_mismatches: u64,
     /// Blocking read repairs, sent to replicas that had replied to the read.
@@ -73,15 +73,15 @@ pub struct Statistics {
     pub forwarded: u64,
     /// Superseded writes that were resent with a new version, because a replica may have held an earlier
     /// write from a clock that was ahead, or because a read-modify-write had missed them.
-    pub overtaken: u64,
+    pub superseded_writes: u64,
     /// Read-modify-writes that were retried after a compare-and-set conflict.
-    pub repeated: u64,
+    pub conflict_retries: u64,
     /// Rows written with fallbacks in place of replicas that were down.
-    pub stood_in: u64,
+    pub fallback_writes: u64,
     /// How often a peer was marked unresponsive because its link had stalled.
-    pub fallen_silent: u64,
+    pub marked_unresponsive: u64,
     /// Peer requests rejected because they were routed by an outdated ring plan.
-    pub fenced_off: u64,
+    pub fenced_requests: u64,
     /// Hints requested because a live replica did not acknowledge a row.
     pub hints_late: u64,
     /// Records that this node has delivered by hinted handoff.
@@ -92,18 +92,18 @@ pub struct Statistics {
 
 impl Statistics {
     /// The outcome counts for `class` and `level`.
-    pub fn ends(&self, class: OperationClass, level: Consistency) -> Ends {
-        self.ends
+    pub fn outcomes(&self, class: OperationClass, level: Consistency) -> OutcomeCounts {
+        self.outcomes
             .get(class as usize)
             .and_then(|levels| levels.get(level as usize))
             .copied()
             .unwrap_or_default()
     }
 
-    pub(crate) fn count_crowd(&mut self, crowd: Crowd) {
-        match crowd {
-            Crowd::Many { .. } => self.siblings_many += 1,
-            Crowd::Merged { dropped } => {
+    pub(crate) fn count_sibling_alert(&mut self, sibling_alert: SiblingAlert) {
+        match sibling_alert {
+            SiblingAlert::Many { .. } => self.siblings_many += 1,
+            SiblingAlert::Merged { dropped } => {
                 self.siblings_merged += 1;
                 self.siblings_dropped += dropped as u64;
             }
@@ -111,20 +111,22 @@ impl Statistics {
     }
 
     pub(crate) fn count(&mut self, class: OperationClass, level: Consistency, outcome: &Outcome) {
-        let Some(ends) = self.ends.get_mut(class as usize).and_then(|row| row.get_mut(level as usize)) else {
+        let Some(outcomes) =
+            self.outcomes.get_mut(class as usize).and_then(|row| row.get_mut(level as usize))
+        else {
             return;
         };
         match outcome {
             Outcome::Failed(
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
-                | Failure::ClockUnsettled
+                | Failure::ClockUnverified
                 | Failure::InDoubt
-                | Failure::NobodyLeads,
-            ) => ends.unavailable += 1,
-            Outcome::Failed(Failure::Timeout { .. }) => ends.timed_out += 1,
-            Outcome::Failed(Failure::Overloaded) => ends.overloaded += 1,
-            _ => ends.done += 1,
+                | Failure::NoPrimary,
+            ) => outcomes.unavailable += 1,
+            Outcome::Failed(Failure::Timeout { .. }) => outcomes.timed_out += 1,
+            Outcome::Failed(Failure::Overloaded) => outcomes.overloaded += 1,
+            _ => outcomes.completed += 1,
         }
     }
 }

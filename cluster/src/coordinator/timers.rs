@@ -38,24 +38,24 @@ pub(crate) struct Timers {
 #[derive(Debug)]
 pub(crate) struct Deadlines {
     pub(crate) delay: Duration,
-    begun: VecDeque<(MonoMicros, OpId)>,
+    started: VecDeque<(MonoMicros, OpId)>,
 }
 
 impl Deadlines {
     fn after(delay: Duration) -> Deadlines {
-        Deadlines { delay, begun: VecDeque::new() }
+        Deadlines { delay, started: VecDeque::new() }
     }
 
     /// Starts the timer for `op` or one of its steps, and returns the deadline.
-    pub(crate) fn begin(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
-        self.begun.push_back((now, op));
+    pub(crate) fn start(&mut self, now: MonoMicros, op: OpId) -> MonoMicros {
+        self.started.push_back((now, op));
         now + self.delay
     }
 
     /// Sets a timer for the extended `deadline` of `op`.
-    pub(crate) fn put_off(&mut self, deadline: MonoMicros, op: OpId) {
+    pub(crate) fn extend(&mut self, deadline: MonoMicros, op: OpId) {
         let delay = u64::try_from(self.delay.as_micros()).unwrap_or(u64::MAX);
-        self.begun.push_back((MonoMicros(deadline.0.saturating_sub(delay)), op));
+        self.started.push_back((MonoMicros(deadline.0.saturating_sub(delay)), op));
     }
 }
 
@@ -72,21 +72,25 @@ impl Timers {
 
     /// Takes the next timer that is due at `now`, and discards those of operations that are no longer
     /// in flight.
-    pub(crate) fn pop_due(&mut self, now: MonoMicros, alive: impl Fn(OpId) -> bool) -> Option<(OpId, Alarm)> {
+    pub(crate) fn pop_due(
+        &mut self,
+        now: MonoMicros,
+        is_in_flight: impl Fn(OpId) -> bool,
+    ) -> Option<(OpId, Alarm)> {
         for (queue, delay, alarm) in [
             (&mut self.slow, Duration::ZERO, Alarm::Slow),
             (&mut self.polls, POLL_EVERY, Alarm::Slow),
-            (&mut self.requests.begun, self.requests.delay, Alarm::Deadline),
-            (&mut self.forwards.begun, self.forwards.delay, Alarm::Deadline),
-            (&mut self.scans.begun, self.scans.delay, Alarm::Deadline),
+            (&mut self.requests.started, self.requests.delay, Alarm::Deadline),
+            (&mut self.forwards.started, self.forwards.delay, Alarm::Deadline),
+            (&mut self.scans.started, self.scans.delay, Alarm::Deadline),
         ] {
             while let Some(&(at, op)) = queue.front() {
-                let is_alive = alive(op);
-                if is_alive && at + delay > now {
+                let is_active = is_in_flight(op);
+                if is_active && at + delay > now {
                     break;
                 }
                 queue.pop_front();
-                if is_alive {
+                if is_active {
                     return Some((op, alarm));
                 }
             }
@@ -98,14 +102,14 @@ impl Timers {
     pub(crate) fn next(&self) -> Option<MonoMicros> {
         let slow = self.slow.front().map(|&(at, _)| at);
         let polls = self.polls.front().map(|&(at, _)| at + POLL_EVERY);
-        let deadlines = self.deadlines().filter_map(|queue| Some(queue.begun.front()?.0 + queue.delay));
+        let deadlines = self.deadlines().filter_map(|queue| Some(queue.started.front()?.0 + queue.delay));
         slow.into_iter().chain(polls).chain(deadlines).min()
     }
 
     /// The start time of the oldest operation. As with [`Timers::next`], that operation may already have
     /// ended.
     pub(crate) fn oldest(&self) -> Option<MonoMicros> {
-        self.deadlines().filter_map(|queue| Some(queue.begun.front()?.0)).min()
+        self.deadlines().filter_map(|queue| Some(queue.started.front()?.0)).min()
     }
 
     fn deadlines(&self) -> impl Iterator<Item = &Deadlines> {
@@ -126,26 +130,26 @@ mod tests {
     }
 
     #[test]
-    fn alarms_come_when_due_and_only_of_the_living() {
+    fn timers_fire_when_due_and_only_for_operations_in_flight() {
         let mut timers = timers();
         for index in 0..4 {
-            timers.requests.begin(MonoMicros(u64::from(index)), op(index));
+            timers.requests.start(MonoMicros(u64::from(index)), op(index));
         }
         timers.slow.push_back((MonoMicros(50), op(3)));
         assert_eq!((timers.next(), timers.oldest()), (Some(MonoMicros(50)), Some(MonoMicros(0))));
-        let alive = |id: OpId| id.index != 1;
-        assert_eq!(timers.pop_due(MonoMicros(49), alive), None);
-        assert_eq!(timers.pop_due(MonoMicros(102), alive), Some((op(3), Alarm::Slow)));
-        assert_eq!(timers.pop_due(MonoMicros(102), alive), Some((op(0), Alarm::Deadline)));
-        assert_eq!(timers.pop_due(MonoMicros(102), alive), Some((op(2), Alarm::Deadline)));
-        assert_eq!(timers.pop_due(MonoMicros(102), alive), None);
+        let is_in_flight = |id: OpId| id.index != 1;
+        assert_eq!(timers.pop_due(MonoMicros(49), is_in_flight), None);
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(3), Alarm::Slow)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(0), Alarm::Deadline)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), Some((op(2), Alarm::Deadline)));
+        assert_eq!(timers.pop_due(MonoMicros(102), is_in_flight), None);
         assert_eq!((timers.next(), timers.oldest()), (Some(MonoMicros(103)), Some(MonoMicros(3))));
     }
 
     #[test]
-    fn dead_operations_in_front_are_cleared_before_their_time() {
+    fn timers_of_ended_operations_are_discarded_before_they_are_due() {
         let mut timers = timers();
-        timers.scans.begin(MonoMicros(1_000), op(0));
+        timers.scans.start(MonoMicros(1_000), op(0));
         assert_eq!(timers.pop_due(MonoMicros(1), |_| false), None);
         assert_eq!((timers.next(), timers.oldest()), (None, None));
     }

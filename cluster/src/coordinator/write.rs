@@ -24,12 +24,12 @@ use super::operation::{Action, AnyOperation, Content, Operation, Origin, Respons
 use super::replicas::Replicas;
 use super::shell::{OpId, Shell, Tag, Ticket};
 use super::statistics::OperationClass;
-use crate::level::{Level, Quorum, Verdict};
+use crate::level::{Level, Quorum, QuorumStatus};
 use crate::message::{HintTargets, Message, Reason, RequestId};
-use crate::modify::limits;
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
-use crate::ring::{PLACES_MAX, bit};
+use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
+use crate::rmw::limits;
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
@@ -46,17 +46,17 @@ impl Coordinator {
         expiry: Option<UnixMillis>,
         level: impl Into<Level>,
     ) -> Option<OpId> {
-        self.hot.note(now.mono, key, true);
+        self.hot.sample(now.mono, key, true);
         let Level { consistency: level, quorums } = level.into();
         let origin = Origin::Client { tag, class: OperationClass::Write, level };
         if let (Some(_), Err(error)) = (value, limits::check_string(key.key)) {
-            self.end(shell, origin, Outcome::Refused(error));
+            self.end(shell, origin, Outcome::Rejected(error));
             return None;
         }
         let replicas = self.env.replicas(key, quorums);
         let quorum = replicas.quorum(level);
-        let replicas = if value.is_none() { replicas.without_room(quorum) } else { replicas };
-        if let Some(failure) = self.refusal(&replicas, quorum) {
+        let replicas = if value.is_none() { replicas.for_read_or_delete(quorum) } else { replicas };
+        if let Some(failure) = self.admission_error(&replicas, quorum) {
             self.end(shell, origin, Outcome::Failed(failure));
             return None;
         }
@@ -68,10 +68,10 @@ impl Coordinator {
         let cx = &mut Context::new(&mut self.env, shell, now, op, key);
         let mut round = WriteRound::new(replicas, quorum, 0, version);
         round.send(cx, &row);
-        let again = Some(Again { value: value.map(|value| cx.shell.keep(value)), expiry });
-        let mut write = WriteOp { round, is_finished: false, again, is_repeated: false, sent_at: now.mono };
+        let retained = Some(RetainedValue { value: value.map(|value| cx.shell.retain_value(value)), expiry });
+        let mut write = WriteOp { round, is_finished: false, retained, is_resent: false, sent_at: now.mono };
         let action = write.advance(cx);
-        let deadline = self.env.timers.requests.begin(now.mono, op);
+        let deadline = self.env.timers.requests.start(now.mono, op);
         self.operations.insert(op, key, origin, deadline, AnyOperation::Write(write));
         self.conclude(shell, now, op, action);
         Some(op)
@@ -83,13 +83,13 @@ pub(crate) struct WriteOp {
     round: WriteRound,
     is_finished: bool,
     /// The value and expiry, retained while the row may have to be resent.
-    again: Option<Again>,
-    is_repeated: bool,
+    retained: Option<RetainedValue>,
+    is_resent: bool,
     sent_at: MonoMicros,
 }
 
 #[derive(Debug)]
-struct Again {
+struct RetainedValue {
     value: Option<Bytes>,
     expiry: Option<UnixMillis>,
 }
@@ -102,42 +102,42 @@ impl WriteOp {
 
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
-            return if self.round.is_settled() { Action::Forget } else { Action::Wait };
+            return if self.round.has_all_replies() { Action::Remove } else { Action::Wait };
         }
-        match self.round.verdict() {
-            Verdict::Pending => Action::Wait,
-            Verdict::Lost => self.round.give_up(),
-            Verdict::Met => match self.again.take().filter(|_| self.must_repeat()) {
-                Some(again) => self.write_again(cx, again),
+        match self.round.status() {
+            QuorumStatus::Pending => Action::Wait,
+            QuorumStatus::Lost => self.round.give_up(),
+            QuorumStatus::Met => match self.retained.take().filter(|_| self.must_resend()) {
+                Some(retained) => self.resend(cx, retained),
                 None => {
                     self.is_finished = true;
-                    Action::Linger(Some(Outcome::Written(self.round.version)))
+                    Action::Background(Some(Outcome::Written(self.round.version)))
                 }
             },
         }
     }
 
-    fn must_repeat(&self) -> bool {
-        match self.round.overtaken {
-            Overtaken::No => false,
-            Overtaken::ByWrite => !self.is_repeated,
-            Overtaken::ByChange => true,
+    fn must_resend(&self) -> bool {
+        match self.round.superseded {
+            Superseded::No => false,
+            Superseded::ByWrite => !self.is_resent,
+            Superseded::ByRmw => true,
         }
     }
 
-    fn write_again(&mut self, cx: &mut Context<'_>, again: Again) -> Action {
-        cx.env.statistics.overtaken += 1;
-        let version = match self.round.overtaken {
+    fn resend(&mut self, cx: &mut Context<'_>, retained: RetainedValue) -> Action {
+        cx.env.statistics.superseded_writes += 1;
+        let version = match self.round.superseded {
             // Use a version far enough ahead that no RMW gets a later one before the row arrives.
-            Overtaken::ByChange => cx.env.stamp_ahead(cx.now, cx.now.mono.since(self.sent_at)),
+            Superseded::ByRmw => cx.env.stamp_ahead(cx.now, cx.now.mono.since(self.sent_at)),
             _ => cx.env.stamp(cx.now),
         };
-        let body = again.value.as_deref().map_or(Body::Tombstone, Body::Value);
-        let row = Row { key: cx.key, cell: Cell::Register, version, expiry: again.expiry, body };
+        let body = retained.value.as_deref().map_or(Body::Tombstone, Body::Value);
+        let row = Row { key: cx.key, cell: Cell::Register, version, expiry: retained.expiry, body };
         let WriteRound { replicas, quorum, round, .. } = self.round;
-        self.round = WriteRound::new(replicas, quorum.anew(), round.wrapping_add(1), version);
+        self.round = WriteRound::new(replicas, quorum.without_replies(), round.wrapping_add(1), version);
         self.round.send(cx, &row);
-        (self.again, self.is_repeated, self.sent_at) = (Some(again), true, cx.now.mono);
+        (self.retained, self.is_resent, self.sent_at) = (Some(retained), true, cx.now.mono);
         self.advance(cx)
     }
 }
@@ -149,15 +149,15 @@ impl Operation for WriteOp {
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        if self.is_finished { Action::Forget } else { self.round.give_up() }
+        if self.is_finished { Action::Remove } else { self.round.give_up() }
     }
 
-    fn linger(&mut self, cx: &mut Context<'_>) -> Action {
+    fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
         self.advance(cx)
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
-        self.round.leave_hints(cx);
+        self.round.store_missing_hints(cx);
     }
 }
 
@@ -170,25 +170,33 @@ pub(crate) struct WriteRound {
     pub(crate) version: Version,
     /// This node's position, if the write succeeds only once the row is stored locally, regardless of the
     /// other replies.
-    pub(crate) required: Option<usize>,
+    pub(crate) required_local: Option<usize>,
     /// The mask of the replicas that rejected the row because their disks are full.
     full: u8,
-    overtaken: Overtaken,
+    superseded: Superseded,
 }
 
 /// The kind of write that may have superseded a row, as reported by the replicas that stored it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Overtaken {
+enum Superseded {
     No,
     ByWrite,
     /// An RMW that may have missed the row.
-    ByChange,
+    ByRmw,
 }
 
 impl WriteRound {
     /// Creates a round for a row that has yet to be sent and must reach a `quorum` of `replicas`.
     pub(crate) fn new(replicas: Replicas, quorum: Quorum, round: u8, version: Version) -> WriteRound {
-        WriteRound { replicas, quorum, round, version, required: None, full: 0, overtaken: Overtaken::No }
+        WriteRound {
+            replicas,
+            quorum,
+            round,
+            version,
+            required_local: None,
+            full: 0,
+            superseded: Superseded::No,
+        }
     }
 
     /// Sends `row` to every contact, with the hints for absent owners.
@@ -197,12 +205,13 @@ impl WriteRound {
     }
 
     /// Like [`send`](WriteRound::send), but only to the positions in the mask `mask`.
-    pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, places: u8) {
+    pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, mask: u8) {
         let (replicas, round) = (self.replicas, self.round);
-        for (index, node) in replicas.iter().filter(|(index, _)| places & bit(*index) != 0) {
+        for (index, node) in replicas.iter().filter(|(index, _)| mask & bit(*index) != 0) {
             let is_sent = if replicas.has_absent() {
-                let (here, mut ids) = (replicas.index_of(cx.env.config.node), [[0; 8]; PLACES_MAX]);
-                let hints = replicas.hints_at(index, here, &mut ids);
+                let (local, mut ids) =
+                    (replicas.index_of(cx.env.config.node), [[0; 8]; PREFERENCE_LIST_LEN_MAX]);
+                let hints = replicas.hints_at(index, local, &mut ids);
                 // An owner that has returned since the operation began is covered by its hint.
                 replicas.is_reachable(index) && cx.apply_at(node, round, row, hints)
             } else {
@@ -212,7 +221,7 @@ impl WriteRound {
                 self.quorum.fail(index);
             }
         }
-        cx.env.statistics.stood_in += u64::from(replicas.has_stand_ins());
+        cx.env.statistics.fallback_writes += u64::from(replicas.has_fallbacks());
         if row.body == Body::Tombstone {
             // Deletions free space, so full owners receive them too. Their replies do not count, and their
             // hints remain.
@@ -227,67 +236,71 @@ impl WriteRound {
         cx.op.request(self.round)
     }
 
-    pub(crate) fn is_answered_by(&self, response: &Response) -> bool {
-        response.is_of(self.round)
+    pub(crate) fn matches_response(&self, response: &Response) -> bool {
+        response.applies_to(self.round)
     }
 
     pub(crate) fn on_response(&mut self, response: &Response) {
-        let Some(index) = self.replicas.index_of(response.from).filter(|_| self.is_answered_by(response))
+        let Some(index) = self.replicas.index_of(response.from).filter(|_| self.matches_response(response))
         else {
             return;
         };
         match response.content {
             Content::Applied => self.quorum.ack(index),
-            Content::Overtaken { by_change } => {
+            Content::Superseded { by_rmw } => {
                 self.quorum.ack(index);
-                let by = if by_change { Overtaken::ByChange } else { Overtaken::ByWrite };
-                self.overtaken = self.overtaken.max(by);
+                let by = if by_rmw { Superseded::ByRmw } else { Superseded::ByWrite };
+                self.superseded = self.superseded.max(by);
             }
-            Content::Refused(reason) => {
+            Content::Failed(reason) => {
                 self.full |= if matches!(reason, Reason::DiskFull { .. }) { bit(index) } else { 0 };
                 self.quorum.fail(index);
             }
-            Content::Lost => self.quorum.fail(index),
+            Content::PeerLost => self.quorum.fail(index),
             _ => {}
         }
     }
 
-    pub(crate) fn verdict(&self) -> Verdict {
-        match (self.quorum.verdict(), self.required) {
-            (_, Some(index)) if self.quorum.has_failed(index) => Verdict::Lost,
-            (Verdict::Met, Some(index)) if !self.quorum.has_acked(index) => Verdict::Pending,
-            (verdict, _) => verdict,
+    pub(crate) fn status(&self) -> QuorumStatus {
+        match (self.quorum.status(), self.required_local) {
+            (_, Some(index)) if self.quorum.has_failed(index) => QuorumStatus::Lost,
+            (QuorumStatus::Met, Some(index)) if !self.quorum.has_acked(index) => QuorumStatus::Pending,
+            (status, _) => status,
         }
     }
 
     /// Whether no contact's reply is outstanding.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn has_all_replies(&self) -> bool {
         self.quorum.pending() == 0
     }
 
     /// Whether a required local commit is still outstanding.
     pub(crate) fn is_storing(&self) -> bool {
-        self.required.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
+        self.required_local.is_some_and(|index| self.quorum.pending() & bit(index) != 0)
     }
 
     /// Ends the round: for every owner that may lack the row and has no hint yet, stores a hint on a node
     /// that has the row. If no node has acknowledged the row, there is nothing to hand off.
-    pub(crate) fn leave_hints(&self, cx: &mut Context<'_>) {
+    pub(crate) fn store_missing_hints(&self, cx: &mut Context<'_>) {
         let WriteRound { replicas, quorum, .. } = self;
         if quorum.acked() == 0 || quorum.is_unanimous() {
             return;
         }
-        let own = cx.env.config.node;
-        let here = replicas.index_of(own);
+        let local_node = cx.env.config.node;
+        let local = replicas.index_of(local_node);
         for index in 0..replicas.len() {
-            let holder = if replicas.is_absent(index) { replicas.holder(index, here) } else { Some(index) };
+            let holder = if replicas.is_absent(index) {
+                replicas.hint_holder_index(index, local)
+            } else {
+                Some(index)
+            };
             if holder.is_some_and(|holder| quorum.has_acked(holder)) {
                 continue;
             }
             let acked =
                 || replicas.iter().filter(move |&(index, _)| quorum.has_acked(index)).map(|(_, node)| node);
-            let mut holders = acked().filter(|&node| node == own).chain(acked());
-            if holders.any(|holder| cx.keep_hint(holder, replicas.owner(index), self.version)) {
+            let mut holders = acked().filter(|&node| node == local_node).chain(acked());
+            if holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), self.version)) {
                 cx.env.statistics.hints_late += 1;
             } else {
                 cx.shell.drop_hint(cx.key, self.version);
@@ -299,8 +312,8 @@ impl WriteRound {
     pub(crate) fn give_up(&self) -> Action {
         let (needed, acked) = (self.quorum.needed(), self.quorum.acked());
         // A row of this node's own cell is still stored once space is free, so its outcome is unknown.
-        if self.required.is_none() && self.full.count_ones() as usize == self.replicas.len() {
-            return Action::fail(Failure::DiskFull { needed, taking: 0 });
+        if self.required_local.is_none() && self.full.count_ones() as usize == self.replicas.len() {
+            return Action::fail(Failure::DiskFull { needed, with_space: 0 });
         }
         // Report too few acknowledgments even if a quorum has the row, because the required local one is
         // missing.
@@ -321,28 +334,28 @@ impl Context<'_> {
         let request = self.op.request(round);
         if self.is_self(node) {
             self.shell.apply(Ticket::Op(request), row);
-            keep_hints(self.shell, node, row, hints);
+            store_hints(self.shell, node, row, hints);
             return true;
         }
         let message = Message::Apply { request, row: *row, hints };
-        (self.env.peers.is_complete || self.env.is_alive(node)) && self.shell.send(node, &message)
+        (self.env.peers.are_all_writable || self.env.is_alive(node)) && self.shell.send(node, &message)
     }
 
     /// Stores a hint for `target` on `node`, which has the rows that `target` missed. Returns `false` if the
     /// request cannot be sent.
-    pub(crate) fn keep_hint(&mut self, node: NodeId, target: NodeId, missed: Version) -> bool {
+    pub(crate) fn store_hint_on(&mut self, node: NodeId, target: NodeId, missed: Version) -> bool {
         let key = self.key;
         if self.is_self(node) {
-            self.shell.hint(target, key, missed);
+            self.shell.store_hint(target, key, missed);
             return true;
         }
-        self.send(node, &Message::KeepHint { target, key, missed })
+        self.send(node, &Message::StoreHint { target, key, missed })
     }
 }
 
 /// Adds a hint for each of `targets` to the batch that `row` was just added to.
-pub(crate) fn keep_hints(shell: &mut dyn Shell, here: NodeId, row: &Row<'_>, targets: HintTargets<'_>) {
-    for target in targets.iter().filter(|&target| target != here) {
-        shell.hint(target, row.key, row.version);
+pub(crate) fn store_hints(shell: &mut dyn Shell, local: NodeId, row: &Row<'_>, targets: HintTargets<'_>) {
+    for target in targets.iter().filter(|&target| target != local) {
+        shell.store_hint(target, row.key, row.version);
     }
 }

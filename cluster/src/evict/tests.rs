@@ -12,20 +12,20 @@ const LIMIT_BYTES: u64 = 1_300_000;
 struct Node {
     store: Store,
     evictor: Evictor,
-    limit: Limit,
-    led: SlotSet,
+    limit: DataLimit,
+    primary_slots: SlotSet,
     ms: u64,
 }
 
 impl Node {
     fn new(policy: &str) -> Node {
-        let policy = Policy::parse(policy).unwrap();
-        let limit = Limit { bytes: LIMIT_BYTES, policy, databases: 1, usage_bytes: 1 << 20 };
+        let policy = EvictionPolicy::parse(policy).unwrap();
+        let limit = DataLimit { bytes: LIMIT_BYTES, policy, databases: 1, usage_bytes: 1 << 20 };
         Node {
             store: Store::in_memory(),
             evictor: Evictor::default(),
             limit,
-            led: (0..SLOTS).collect(),
+            primary_slots: (0..SLOTS).collect(),
             ms: 1_000,
         }
     }
@@ -45,7 +45,7 @@ impl Node {
     fn get(&mut self, keys: Range<u32>) -> usize {
         self.ms += 1_000;
         let now = UnixMillis(self.ms);
-        self.store.usage().turn_on(now, self.limit.usage_bytes);
+        self.store.access_stats().enable(now, self.limit.usage_bytes);
         let read = |key: &u32| self.store.try_read(KeyRef::new(0, &key.to_le_bytes())).unwrap().unwrap();
         keys.filter(|key| read(key).is_live(now)).count()
     }
@@ -54,11 +54,12 @@ impl Node {
     fn run(&mut self) -> EvictionStatus {
         let now = Now { mono: MonoMicros(self.ms * 1_000), wall: UnixMillis(self.ms) };
         for _ in 0..100 {
-            let step = self.evictor.step(now, self.limit, self.store.bytes_written(), || self.led.clone());
+            let step =
+                self.evictor.step(now, self.limit, self.store.bytes_written(), || self.primary_slots.clone());
             let Some(step) = step else { return self.evictor.status() };
-            for victim in self.evictor.weighed(now.mono, self.limit, self.store.weigh(&step).ok()) {
+            for victim in self.evictor.on_measured(now.mono, self.limit, self.store.measure(&step).ok()) {
                 self.put(KeyRef::new(victim.db, &victim.key), None, Body::Tombstone);
-                self.evictor.evicted(1);
+                self.evictor.on_evicted(1);
             }
         }
         panic!("the evictor never became idle");
@@ -66,18 +67,18 @@ impl Node {
 }
 
 #[test]
-fn a_flood_is_cut_down_to_nine_tenths_and_no_further() {
+fn eviction_stops_at_ninety_percent_of_the_limit() {
     for policy in ["allkeys-lru", "allkeys-lfu", "allkeys-random"] {
         let mut node = Node::new(policy);
         node.set(0..30_000, None);
         let (status, left) = (node.run(), node.get(0..30_000));
-        assert!((8_800..9_200).contains(&left) && !status.is_overweight, "{policy}: {left} {status:?}");
+        assert!((8_800..9_200).contains(&left) && !status.is_over_limit, "{policy}: {left} {status:?}");
         assert_eq!(status.evicted, 30_000 - left as u64);
     }
 }
 
 #[test]
-fn what_was_overwritten_or_has_expired_weighs_nothing() {
+fn overwritten_and_expired_values_do_not_count_toward_the_limit() {
     let mut node = Node::new("allkeys-lru");
     node.set(10_000..20_000, Some(1));
     for _ in 0..3 {
@@ -87,7 +88,7 @@ fn what_was_overwritten_or_has_expired_weighs_nothing() {
 }
 
 #[test]
-fn lru_keeps_what_was_read_last_and_lfu_what_was_read_most() {
+fn lru_keeps_recently_read_keys_and_lfu_frequently_read_keys() {
     let left = |policy| {
         let mut node = Node::new(policy);
         node.set(0..12_000, None);
@@ -101,7 +102,7 @@ fn lru_keeps_what_was_read_last_and_lfu_what_was_read_most() {
 }
 
 #[test]
-fn volatile_policies_spare_what_does_not_expire() {
+fn volatile_policies_never_evict_keys_without_an_expiry() {
     let mut node = Node::new("volatile-ttl");
     node.set(0..5_000, None);
     node.set(5_000..7_000, Some(1 << 41));
@@ -111,28 +112,28 @@ fn volatile_policies_spare_what_does_not_expire() {
     node.set(12_000..20_000, None);
     node.run();
     assert_eq!((node.get(0..5_000), node.get(5_000..12_000), node.get(12_000..20_000)), (5_000, 0, 8_000));
-    assert!(node.run().is_overweight);
+    assert!(node.run().is_over_limit);
 }
 
 #[test]
-fn without_eviction_a_node_is_full_until_keys_go_or_the_limit_does() {
+fn under_noeviction_a_node_is_full_until_keys_expire_or_the_limit_is_removed() {
     let mut node = Node::new("noeviction");
     node.set(0..9_800, None);
-    assert!(!node.run().is_overweight);
+    assert!(!node.run().is_over_limit);
     node.set(9_800..11_000, Some(50_000));
-    assert!(node.run().is_overweight);
+    assert!(node.run().is_over_limit);
     node.ms = 50_000;
-    assert!(!node.run().is_overweight);
+    assert!(!node.run().is_over_limit);
     node.limit.bytes = 1;
-    assert!(node.run().is_overweight);
+    assert!(node.run().is_over_limit);
     node.limit.bytes = 0;
     assert_eq!(node.run(), EvictionStatus::default());
 }
 
 #[test]
-fn a_node_evicts_its_share_of_the_keys_of_clients() {
+fn a_node_evicts_only_its_share_and_never_internal_keys() {
     let mut node = Node::new("allkeys-lru");
-    node.led = (0..SLOTS).step_by(3).collect();
+    node.primary_slots = (0..SLOTS).step_by(3).collect();
     node.set(0..12_000, None);
     node.limit.databases = 0;
     assert_eq!(node.run().evicted, 0);
@@ -141,18 +142,18 @@ fn a_node_evicts_its_share_of_the_keys_of_clients() {
 }
 
 #[test]
-fn whether_a_node_is_full_does_not_depend_on_whose_keys_expire() {
+fn being_over_the_limit_does_not_depend_on_which_node_is_primary() {
     let mut node = Node::new("volatile-lru");
-    node.led = SlotSet::default();
+    node.primary_slots = SlotSet::default();
     node.set(0..12_000, Some(1 << 40));
-    assert!(!node.run().is_overweight, "other nodes evict them");
-    node.led = SlotSet::all();
+    assert!(!node.run().is_over_limit, "other nodes evict them");
+    node.primary_slots = SlotSet::all();
     node.set(0..11_990, None);
-    assert!(node.run().is_overweight, "too few keys are evictable");
+    assert!(node.run().is_over_limit, "too few keys are evictable");
 }
 
 #[test]
-fn a_key_beyond_the_limit_takes_no_others_with_it() {
+fn evicting_an_oversized_key_evicts_no_others() {
     let mut node = Node::new("allkeys-lru");
     node.set(0..500, None);
     node.put(KeyRef::new(0, b"large"), None, Body::Value(&vec![0; 2_000_000]));

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 
 const SMALL: FrameLimits =
-    FrameLimits { message_bytes_max: 2_000_000, streams_max: 3, beside_bytes_max: 1_000_000 };
+    FrameLimits { message_bytes_max: 2_000_000, streams_max: 3, concurrent_bytes_max: 1_000_000 };
 
 type Message = (u8, Hlc, Vec<u8>);
 
@@ -16,10 +16,10 @@ fn buffered_bytes(reassembler: &Reassembler) -> usize {
 }
 
 /// Decodes all of `bytes`, delivered in pieces of the given sizes as on a real link.
-fn read_all(limits: FrameLimits, bytes: &[u8], cuts: &[usize]) -> Result<Vec<Message>, FrameError> {
+fn read_all(limits: FrameLimits, bytes: &[u8], read_sizes: &[usize]) -> Result<Vec<Message>, FrameError> {
     let mut reassembler = Reassembler::new(limits);
     let (mut buffer, mut messages, mut at) = (Vec::new(), Vec::new(), 0);
-    for cut in cuts.iter().copied().cycle() {
+    for cut in read_sizes.iter().copied().cycle() {
         let end = (at + cut.max(1)).min(bytes.len());
         buffer.extend_from_slice(&bytes[at..end]);
         at = end;
@@ -27,7 +27,7 @@ fn read_all(limits: FrameLimits, bytes: &[u8], cuts: &[usize]) -> Result<Vec<Mes
             let step = reassembler.next(&buffer)?;
             let message = step.message.map(|m| (m.kind, m.hlc, m.payload.into_owned()));
             let consumed = step.consumed;
-            assert!(consumed <= buffer.len() && step.needed <= FRAME_HEAD_BYTES + FRAME_BYTES_MAX);
+            assert!(consumed <= buffer.len() && step.needed <= FRAME_HEADER_BYTES + FRAME_BYTES_MAX);
             buffer.drain(..consumed);
             match message {
                 Some(message) => messages.push(message),
@@ -47,7 +47,7 @@ fn pattern(length: usize) -> Vec<u8> {
 
 /// Writes a complete message of any size.
 fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &mut Vec<u8>) {
-    if !FrameWriter::is_long(payload.len()) {
+    if !FrameWriter::needs_chunks(payload.len()) {
         return FrameWriter::message(kind, hlc, &[payload], outbox);
     }
     let (head, body) = payload.split_at(payload.len() / 3);
@@ -60,7 +60,7 @@ fn write(writer: &mut FrameWriter, kind: u8, hlc: Hlc, payload: &[u8], outbox: &
 fn a_small_message_is_one_frame_read_in_place() {
     let mut outbox = Vec::new();
     FrameWriter::message(7, Hlc(99), &[b"head", b"", b"tail"], &mut outbox);
-    assert_eq!(outbox.len(), FRAME_HEAD_BYTES + 8);
+    assert_eq!(outbox.len(), FRAME_HEADER_BYTES + 8);
     assert_eq!(&outbox[..6], [8, 0, 0, 0, 7, 0]);
     let step = Reassembler::default().next(&outbox).unwrap();
     let message = step.message.unwrap();
@@ -69,13 +69,13 @@ fn a_small_message_is_one_frame_read_in_place() {
 }
 
 #[test]
-fn an_unfinished_frame_says_what_it_needs() {
+fn an_incomplete_frame_reports_the_bytes_it_needs() {
     let mut outbox = Vec::new();
     FrameWriter::message(1, Hlc(1), &[b"abcdef"], &mut outbox);
     let mut reassembler = Reassembler::default();
     for cut in 0..outbox.len() {
         let step = reassembler.next(&outbox[..cut]).unwrap();
-        let needed = if cut < FRAME_HEAD_BYTES { FRAME_HEAD_BYTES } else { outbox.len() };
+        let needed = if cut < FRAME_HEADER_BYTES { FRAME_HEADER_BYTES } else { outbox.len() };
         assert_eq!(step, Reassembled { consumed: 0, message: None, needed });
     }
 }
@@ -94,67 +94,73 @@ fn long_messages_interleave_with_each_other_and_with_short_ones() {
         b_done = b_done || writer.write_chunk(&mut b, Hlc(7), &mut outbox);
     }
     let messages = read_all(SMALL, &outbox, &[100_000]).unwrap();
-    let of = |kind: u8| messages.iter().filter(|m| m.0 == kind).collect::<Vec<_>>();
-    assert_eq!(of(1), [&(1, Hlc(5), first.clone())]);
-    assert_eq!(of(2), [&(2, Hlc(7), second)]);
-    assert_eq!(of(9).len(), 4);
-    assert!(of(8).len() == 4 && of(8).iter().all(|m| m.2 == first[..300_000]));
+    let of_kind = |kind: u8| messages.iter().filter(|m| m.0 == kind).collect::<Vec<_>>();
+    assert_eq!(of_kind(1), [&(1, Hlc(5), first.clone())]);
+    assert_eq!(of_kind(2), [&(2, Hlc(7), second)]);
+    assert_eq!(of_kind(9).len(), 4);
+    assert!(of_kind(8).len() == 4 && of_kind(8).iter().all(|m| m.2 == first[..300_000]));
 }
 
 #[test]
-fn a_long_message_leaves_room_for_shorter_ones() {
+fn smaller_messages_can_be_opened_alongside_the_largest() {
     let mut writer = FrameWriter::new(SMALL);
-    assert!(writer.takes(SMALL.message_bytes_max) && !writer.takes(SMALL.message_bytes_max + 1));
+    assert!(
+        writer.is_within_limit(SMALL.message_bytes_max)
+            && !writer.is_within_limit(SMALL.message_bytes_max + 1)
+    );
     let _longest = writer.begin(1, Vec::new(), pattern(2_000_000));
-    assert!(!writer.has_room_for(1_000_001) && writer.has_room_for(1_000_000));
+    assert!(!writer.can_begin(1_000_001) && writer.can_begin(1_000_000));
     let mut short = writer.begin(1, Vec::new(), pattern(600_000));
-    assert!(!writer.has_room_for(400_001) && writer.has_room_for(400_000));
+    assert!(!writer.can_begin(400_001) && writer.can_begin(400_000));
     while !writer.write_chunk(&mut short, Hlc(0), &mut Vec::new()) {}
-    assert!(writer.has_room_for(1_000_000));
+    assert!(writer.can_begin(1_000_000));
     let _others = [writer.begin(1, Vec::new(), pattern(1)), writer.begin(1, Vec::new(), pattern(1))];
-    assert!(!writer.has_room_for(1), "the number of open messages is limited too");
+    assert!(!writer.can_begin(1), "the number of open messages is limited too");
 }
 
 #[test]
 fn a_peer_cannot_open_more_than_the_link_allows() {
     let chunk = |stream: u32, total: usize| {
         let mut bytes = Vec::new();
-        chunk_head(1, Hlc(0), stream, 0, total, &mut bytes);
-        bytes.resize(FRAME_HEAD_BYTES + FRAME_BYTES_MAX, 0);
+        write_chunk_header(1, Hlc(0), stream, 0, total, &mut bytes);
+        bytes.resize(FRAME_HEADER_BYTES + FRAME_BYTES_MAX, 0);
         bytes
     };
     let mut reassembler = Reassembler::new(SMALL);
     for stream in 0..3 {
         assert!(reassembler.next(&chunk(stream, 300_000)).unwrap().message.is_none());
     }
-    assert_eq!(reassembler.next(&chunk(3, 300_000)), Err(FrameError::TooMuchOpen));
+    assert_eq!(reassembler.next(&chunk(3, 300_000)), Err(FrameError::OpenLimitExceeded));
     let mut reassembler = Reassembler::new(SMALL);
     reassembler.next(&chunk(0, 2_000_000)).unwrap();
     reassembler.next(&chunk(1, 900_000)).unwrap();
-    assert_eq!(reassembler.next(&chunk(2, 300_000)), Err(FrameError::TooMuchOpen));
-    assert!(buffered_bytes(&reassembler) <= 2 * FRAME_BYTES_MAX, "memory is proportional to the bytes received");
+    assert_eq!(reassembler.next(&chunk(2, 300_000)), Err(FrameError::OpenLimitExceeded));
+    assert!(
+        buffered_bytes(&reassembler) <= 2 * FRAME_BYTES_MAX,
+        "memory is proportional to the bytes received"
+    );
     assert!(Reassembler::new(SMALL).next(&chunk(0, 2_000_001)).is_err());
 }
 
 #[test]
-fn broken_chunks_are_refused() {
+fn malformed_chunks_are_rejected() {
     let (mut writer, mut outbox) = (FrameWriter::default(), Vec::new());
     write(&mut writer, 1, Hlc(0), &pattern(600_000), &mut outbox);
-    let frame = FRAME_HEAD_BYTES + FRAME_BYTES_MAX;
-    let refuse = |bytes: &[u8]| assert!(read_all(SMALL, bytes, &[bytes.len()]).is_err());
-    refuse(&outbox[frame..]);
-    refuse(&[&outbox[..frame], &outbox[..frame]].concat());
+    let frame = FRAME_HEADER_BYTES + FRAME_BYTES_MAX;
+    let assert_rejected = |bytes: &[u8]| assert!(read_all(SMALL, bytes, &[bytes.len()]).is_err());
+    assert_rejected(&outbox[frame..]);
+    assert_rejected(&[&outbox[..frame], &outbox[..frame]].concat());
     let mut other_kind = outbox.clone();
     other_kind[frame + 4] = 2;
-    refuse(&other_kind);
+    assert_rejected(&other_kind);
     let mut ends_early = outbox.clone();
     ends_early[frame + 5] |= LAST;
-    refuse(&ends_early);
+    assert_rejected(&ends_early);
     let mut unknown_flag = outbox.clone();
     unknown_flag[5] |= 8;
-    refuse(&unknown_flag);
-    refuse(&[0xff; FRAME_HEAD_BYTES]);
-    refuse(&[2, 0, 0, 0, 1, CHUNK, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
+    assert_rejected(&unknown_flag);
+    assert_rejected(&[0xff; FRAME_HEADER_BYTES]);
+    assert_rejected(&[2, 0, 0, 0, 1, CHUNK, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
 }
 
 fn message() -> impl Strategy<Value = (u8, u64, Vec<usize>)> {
@@ -166,9 +172,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_is_written_is_read_in_any_cuts(
+    fn messages_round_trip_for_any_read_sizes(
         messages in vec(message(), 1..6),
-        cuts in vec(1usize..300_000, 1..6),
+        read_sizes in vec(1usize..300_000, 1..6),
     ) {
         let (mut writer, mut outbox, mut expected) = (FrameWriter::new(SMALL), Vec::new(), Vec::new());
         for (kind, hlc, lengths) in messages {
@@ -176,7 +182,7 @@ proptest! {
             write(&mut writer, kind, Hlc(hlc), &parts.concat(), &mut outbox);
             expected.push((kind, Hlc(hlc), parts.concat()));
         }
-        prop_assert_eq!(read_all(SMALL, &outbox, &cuts), Ok(expected));
+        prop_assert_eq!(read_all(SMALL, &outbox, &read_sizes), Ok(expected));
     }
 }
 
@@ -184,7 +190,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn hostile_bytes_never_panic_and_never_hold_more_than_they_brought(
+    fn hostile_input_never_panics_or_buffers_more_than_was_received(
         frames in vec((0u32..40, 0u8..3, 0u8..9, vec(0u8..3, 0..40)), 0..20),
         noise in vec(any::<u8>(), 0..60),
     ) {

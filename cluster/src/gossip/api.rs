@@ -1,8 +1,8 @@
 //! Inputs and outputs of the gossip state machine.
 
-use super::about::About;
-use super::kept::KeptFor;
+use super::hint_targets::HintTargetSet;
 use super::message::GossipMessage;
+use super::node_state::NodeState;
 use super::peer::Heartbeat;
 use crate::node::NodeId;
 
@@ -33,7 +33,7 @@ impl Default for GossipSettings {
 
 impl GossipSettings {
     /// The settings, clamped to their valid ranges.
-    pub(super) fn bounded(self) -> GossipSettings {
+    pub(super) fn clamped(self) -> GossipSettings {
         GossipSettings {
             interval_ms: self.interval_ms.clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX),
             fan_out: self.fan_out.clamp(1, FAN_OUT_MAX),
@@ -48,33 +48,33 @@ pub struct GossipOptions {
     pub id: NodeId,
     /// The node's incarnation, which increases with each process start.
     pub incarnation: u64,
-    pub about: About,
+    pub node_state: NodeState,
     /// The operator's settings.
     pub settings: GossipSettings,
     /// Random seed for peer selection.
-    pub random: u64,
+    pub random_seed: u64,
 }
 
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+pub enum GossipEffect {
     /// Send this to a peer, or drop it if there is no link.
     Send { to: NodeId, message: GossipMessage },
     /// The peer is now up.
     Up { peer: NodeId },
     /// The peer was up and is now down.
-    Down { peer: NodeId, cause: Cause },
+    Down { peer: NodeId, cause: DownCause },
     /// The peer's disk has become full, or has free space again. The peer stays up either way.
-    Room { peer: NodeId, has_room: bool },
+    DiskSpace { peer: NodeId, has_free_space: bool },
     /// The set of nodes for which the peer holds hints has changed.
-    Kept { peer: NodeId, kept_for: KeptFor },
+    HintTargets { peer: NodeId, hint_targets: HintTargetSet },
     /// Send this node's topology to the peer, whose topology differs and does not have a later epoch.
     SendTopology { to: NodeId },
 }
 
 /// Why a peer is down.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Cause {
+pub enum DownCause {
     /// It has been silent for too long.
     Silence {
         /// The peer's phi, which exceeds the threshold.
@@ -109,5 +109,5 @@ pub struct PeerView {
     /// The highest version received of its entries.
     pub version: u64,
     /// Its published state, or `None` until that has arrived.
-    pub about: Option<About>,
+    pub node_state: Option<NodeState>,
 }

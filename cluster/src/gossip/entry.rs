@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use super::about;
+use super::node_state;
 use crate::wire::{Malformed, Reader, put_varint, varint_bytes};
 
 /// Maximum number of entries per node, including kinds that newer versions of Gyre may add.
@@ -20,7 +20,7 @@ pub const NODE_BYTES_MAX: usize = 2_048;
 
 /// One versioned item of a node's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct GossipEntry {
     pub kind: u8,
     /// The number of the update that wrote this entry, starting at 1.
     pub version: u64,
@@ -28,7 +28,7 @@ pub struct Entry {
     pub value: Box<[u8]>,
 }
 
-impl Entry {
+impl GossipEntry {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind);
         put_varint(out, self.version);
@@ -41,14 +41,14 @@ impl Entry {
     }
 
     /// Decodes an entry. The value is validated if the kind is known, and accepted as is otherwise.
-    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Entry, Malformed> {
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<GossipEntry, Malformed> {
         let (kind, version) = (reader.u8()?, reader.varint()?);
         let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
         if version == 0 || length > ENTRY_BYTES_MAX {
             return Err(Malformed);
         }
-        let entry = Entry { kind, version, value: reader.bytes(length)?.into() };
-        about::check(&entry)?;
+        let entry = GossipEntry { kind, version, value: reader.bytes(length)?.into() };
+        node_state::check(&entry)?;
         Ok(entry)
     }
 }
@@ -57,21 +57,21 @@ impl Entry {
 ///
 /// Merging keeps the higher version of each kind, so it is commutative, associative and idempotent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Entries {
+pub struct GossipEntries {
     /// The highest version, or 0 if there are no entries.
     version: u64,
     /// Sorted by kind. Shared with messages that carry the whole list.
-    list: Arc<[Entry]>,
+    list: Arc<[GossipEntry]>,
 }
 
-impl Entries {
+impl GossipEntries {
     /// The highest version, or 0 if there are no entries.
     pub fn version(&self) -> u64 {
         self.version
     }
 
     /// All entries, sorted by kind.
-    pub fn list(&self) -> &[Entry] {
+    pub fn list(&self) -> &[GossipEntry] {
         &self.list
     }
 
@@ -80,7 +80,7 @@ impl Entries {
     }
 
     /// The entries with a version above `after`, sorted by kind.
-    pub fn newer_than(&self, after: u64) -> Arc<[Entry]> {
+    pub fn newer_than(&self, after: u64) -> Arc<[GossipEntry]> {
         if after == 0 {
             return Arc::clone(&self.list);
         }
@@ -90,36 +90,37 @@ impl Entries {
     /// Publishes `values` under a new version. Only for the local node's own entries.
     pub(super) fn publish(&mut self, values: Vec<(u8, Vec<u8>)>) {
         let version = self.version + 1;
-        let entries = values.into_iter().map(|(kind, value)| Entry { kind, version, value: value.into() });
+        let entries =
+            values.into_iter().map(|(kind, value)| GossipEntry { kind, version, value: value.into() });
         self.merge(&entries.collect());
     }
 
     /// Merges `entries`, which are sorted by kind, keeping the higher versions. Returns whether an entry
     /// changed that should be piggybacked. Does nothing if the result would exceed the size limits.
-    pub(super) fn merge(&mut self, entries: &Arc<[Entry]>) -> bool {
+    pub(super) fn merge(&mut self, entries: &Arc<[GossipEntry]>) -> bool {
         if self.list.is_empty() && is_bounded(entries) {
             self.replace(Arc::clone(entries));
-            return entries.iter().any(|entry| about::is_news(entry.kind));
+            return entries.iter().any(|entry| node_state::is_urgent(entry.kind));
         }
         // During a burst of updates, most entries have already arrived through another peer.
         if entries.iter().all(|entry| self.list.contains(entry)) {
             return false;
         }
         let mut merged = self.list.to_vec();
-        let mut is_news = false;
+        let mut is_urgent = false;
         for entry in entries.iter() {
-            match merged.binary_search_by_key(&entry.kind, |known| known.kind) {
+            match merged.binary_search_by_key(&entry.kind, |existing| existing.kind) {
                 Err(at) => {
-                    is_news |= about::is_news(entry.kind);
+                    is_urgent |= node_state::is_urgent(entry.kind);
                     merged.insert(at, entry.clone());
                 }
                 Ok(at) => {
-                    let Some(known) = merged.get_mut(at) else { continue };
+                    let Some(existing) = merged.get_mut(at) else { continue };
                     // Equal versions have equal values unless a node misbehaves. The greater value then wins
                     // everywhere.
-                    if (entry.version, &entry.value) > (known.version, &known.value) {
-                        is_news |= about::is_news(entry.kind);
-                        *known = entry.clone();
+                    if (entry.version, &entry.value) > (existing.version, &existing.value) {
+                        is_urgent |= node_state::is_urgent(entry.kind);
+                        *existing = entry.clone();
                     }
                 }
             }
@@ -128,17 +129,17 @@ impl Entries {
             return false;
         }
         self.replace(merged.into());
-        is_news
+        is_urgent
     }
 
-    fn replace(&mut self, list: Arc<[Entry]>) {
+    fn replace(&mut self, list: Arc<[GossipEntry]>) {
         self.version = list.iter().map(|entry| entry.version).max().unwrap_or(0);
         self.list = list;
     }
 }
 
 /// Whether `entries` are within the per-node limits.
-pub(super) fn is_bounded(entries: &[Entry]) -> bool {
+pub(super) fn is_bounded(entries: &[GossipEntry]) -> bool {
     let bytes: usize = entries.iter().map(|entry| entry.value.len()).sum();
     entries.len() <= ENTRIES_MAX && bytes <= NODE_BYTES_MAX
 }

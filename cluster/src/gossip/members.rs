@@ -28,7 +28,7 @@ impl Members {
     }
 
     /// This node's index in the list.
-    pub(super) fn own_at(&self) -> usize {
+    pub(super) fn own_index(&self) -> usize {
         self.own
     }
 
@@ -40,12 +40,12 @@ impl Members {
         self.list.get_mut(self.own).expect("this node is always in the list")
     }
 
-    pub(super) fn get(&self, at: usize) -> Option<&Peer> {
-        self.list.get(at)
+    pub(super) fn get(&self, index: usize) -> Option<&Peer> {
+        self.list.get(index)
     }
 
-    pub(super) fn get_mut(&mut self, at: usize) -> Option<&mut Peer> {
-        self.list.get_mut(at)
+    pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut Peer> {
+        self.list.get_mut(index)
     }
 
     /// The index of `id`. The index `hint` is tried first.
@@ -65,11 +65,12 @@ impl Members {
     }
 
     /// Adds and removes members to match `topology`. This node is always kept.
-    pub(super) fn follow(&mut self, topology: &Topology) {
+    pub(super) fn sync_with(&mut self, topology: &Topology) {
         let own = self.own().id;
-        let mut ids: BTreeSet<NodeId> = topology.present().map(|member| member.id).chain([own]).collect();
+        let mut ids: BTreeSet<NodeId> =
+            topology.current_members().map(|member| member.id).chain([own]).collect();
         self.list.retain(|peer| ids.remove(&peer.id));
-        self.list.extend(ids.into_iter().map(Peer::unheard));
+        self.list.extend(ids.into_iter().map(Peer::new));
         self.list.sort_unstable_by_key(|peer| peer.id);
         self.own = self.find(0, own).expect("this node is always in the list");
     }

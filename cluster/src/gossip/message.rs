@@ -14,8 +14,8 @@
 
 use std::sync::Arc;
 
-use super::about::TopologyMark;
-use super::entry::{ENTRIES_MAX, Entry, is_bounded};
+use super::entry::{ENTRIES_MAX, GossipEntry, is_bounded};
+use super::node_state::TopologyFingerprint;
 use super::peer::{Heartbeat, Peer};
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_count, put_varint, varint_bytes};
@@ -26,7 +26,7 @@ pub const MESSAGE_BYTES_MAX: usize = 32 * 1_024;
 /// Maximum size of the digests in an ACK, which leaves space for entries.
 const ACK_DIGESTS_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4 * 3;
 /// Maximum header size: the step, the topology fingerprint and the two counts.
-const HEAD_BYTES_MAX: usize = 1 + 10 + 8 + 2 + 2;
+const HEADER_BYTES_MAX: usize = 1 + 10 + 8 + 2 + 2;
 /// Minimum size of a digest, which bounds the number of digests in a message.
 const DIGEST_BYTES_MIN: usize = 4;
 /// Approximate number of digests that fit in a message in a large cluster.
@@ -36,7 +36,7 @@ pub(super) const DIGEST_BYTES_MAX: usize = 40;
 
 /// The step of the three-way gossip exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leg {
+pub enum GossipStep {
     /// Starts an exchange with the sender's digests.
     Syn,
     /// The reply: the entries that the initiator lacks, and digests for members on which the initiator is
@@ -65,15 +65,15 @@ pub struct Delta {
     /// The delta contains all entries above this version that the sender has.
     pub after: u64,
     /// The entries, sorted by kind.
-    pub entries: Arc<[Entry]>,
+    pub entries: Arc<[GossipEntry]>,
 }
 
 /// One message of a gossip exchange between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GossipMessage {
-    pub step: Leg,
+    pub step: GossipStep,
     /// The fingerprint of the sender's topology.
-    pub topology: TopologyMark,
+    pub topology: TopologyFingerprint,
     /// The sender's digests, starting with its own.
     pub digests: Vec<Digest>,
     /// The entries that the receiver lacks.
@@ -84,9 +84,9 @@ impl GossipMessage {
     /// Appends the encoded message to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.step {
-            Leg::Syn => 1,
-            Leg::Ack => 2,
-            Leg::Ack2 => 3,
+            GossipStep::Syn => 1,
+            GossipStep::Ack => 2,
+            GossipStep::Ack2 => 3,
         });
         put_varint(out, self.topology.epoch);
         out.extend_from_slice(&self.topology.digest.to_le_bytes());
@@ -121,8 +121,8 @@ impl GossipMessage {
             previous = digest.id;
         }
         for delta in &self.deltas {
-            bytes += delta_head_bytes(delta, previous);
-            bytes += delta.entries.iter().map(Entry::encoded_bytes).sum::<usize>();
+            bytes += delta_header_bytes(delta, previous);
+            bytes += delta.entries.iter().map(GossipEntry::encoded_bytes).sum::<usize>();
             previous = delta.id;
         }
         bytes
@@ -138,12 +138,12 @@ impl GossipMessage {
         }
         let mut reader = Reader::new(bytes);
         let step = match reader.u8()? {
-            1 => Leg::Syn,
-            2 => Leg::Ack,
-            3 => Leg::Ack2,
+            1 => GossipStep::Syn,
+            2 => GossipStep::Ack,
+            3 => GossipStep::Ack2,
             _ => return Err(Malformed),
         };
-        let topology = TopologyMark { epoch: reader.varint()?, digest: reader.u64()? };
+        let topology = TopologyFingerprint { epoch: reader.varint()?, digest: reader.u64()? };
         let mut previous = 0u64;
         let mut id = |reader: &mut Reader<'_>| {
             previous = previous.wrapping_add(reader.varint()?);
@@ -163,11 +163,12 @@ impl GossipMessage {
             if count > ENTRIES_MAX {
                 return Err(Malformed);
             }
-            let entries = (0..count).map(|_| Entry::decode(reader)).collect::<Result<Arc<[Entry]>, _>>()?;
-            let is_sound = is_bounded(&entries)
+            let entries =
+                (0..count).map(|_| GossipEntry::decode(reader)).collect::<Result<Arc<[GossipEntry]>, _>>()?;
+            let is_valid = is_bounded(&entries)
                 && entries.is_sorted_by(|a, b| a.kind < b.kind)
                 && entries.iter().all(|entry| entry.version > after);
-            if is_sound { Ok(Delta { id, incarnation, after, entries }) } else { Err(Malformed) }
+            if is_valid { Ok(Delta { id, incarnation, after, entries }) } else { Err(Malformed) }
         })?;
         reader.end()?;
         Ok(GossipMessage { step, topology, digests, deltas })
@@ -175,34 +176,35 @@ impl GossipMessage {
 }
 
 /// Builds a message within the size limit.
-pub(super) struct Draft {
+pub(super) struct MessageBuilder {
     message: GossipMessage,
     /// Remaining capacity, in bytes.
-    room: usize,
+    remaining_bytes: usize,
     previous: NodeId,
 }
 
-impl Draft {
+impl MessageBuilder {
     /// Creates a builder with space reserved for `digests` digests, or for as many as can fit.
-    pub(super) fn new(step: Leg, topology: TopologyMark, digests: usize) -> Draft {
+    pub(super) fn new(step: GossipStep, topology: TopologyFingerprint, digests: usize) -> MessageBuilder {
         let digests = Vec::with_capacity(digests.min(DIGESTS_LIKELY_MAX));
         let message = GossipMessage { step, topology, digests, deltas: Vec::new() };
-        Draft { message, room: MESSAGE_BYTES_MAX - HEAD_BYTES_MAX, previous: NodeId(0) }
+        MessageBuilder { message, remaining_bytes: MESSAGE_BYTES_MAX - HEADER_BYTES_MAX, previous: NodeId(0) }
     }
 
     /// Remaining capacity, in bytes.
-    pub(super) fn room(&self) -> usize {
-        self.room
+    pub(super) fn remaining_bytes(&self) -> usize {
+        self.remaining_bytes
     }
 
     /// Adds a digest if it fits, and returns whether it did.
     pub(super) fn digest(&mut self, digest: Digest) -> bool {
         let bytes = digest_bytes(&digest, self.previous);
-        let kept = if self.message.step == Leg::Syn { 0 } else { MESSAGE_BYTES_MAX - ACK_DIGESTS_BYTES_MAX };
-        if bytes + kept > self.room {
+        let reserved =
+            if self.message.step == GossipStep::Syn { 0 } else { MESSAGE_BYTES_MAX - ACK_DIGESTS_BYTES_MAX };
+        if bytes + reserved > self.remaining_bytes {
             return false;
         }
-        self.room -= bytes;
+        self.remaining_bytes -= bytes;
         self.previous = digest.id;
         self.message.digests.push(digest);
         true
@@ -212,12 +214,12 @@ impl Draft {
     pub(super) fn delta(&mut self, peer: &Peer, after: u64) -> bool {
         let entries = peer.entries.newer_than(after);
         let delta = Delta { id: peer.id, incarnation: peer.heartbeat.incarnation, after, entries };
-        let bytes = delta_head_bytes(&delta, self.previous)
-            + delta.entries.iter().map(Entry::encoded_bytes).sum::<usize>();
-        if bytes > self.room {
+        let bytes = delta_header_bytes(&delta, self.previous)
+            + delta.entries.iter().map(GossipEntry::encoded_bytes).sum::<usize>();
+        if bytes > self.remaining_bytes {
             return false;
         }
-        self.room -= bytes;
+        self.remaining_bytes -= bytes;
         self.previous = delta.id;
         self.message.deltas.push(delta);
         true
@@ -246,6 +248,6 @@ fn digest_bytes(digest: &Digest, previous: NodeId) -> usize {
 }
 
 /// The size of a delta, excluding its entries.
-fn delta_head_bytes(delta: &Delta, previous: NodeId) -> usize {
+fn delta_header_bytes(delta: &Delta, previous: NodeId) -> usize {
     id_bytes(delta.id, previous) + varint_bytes(delta.incarnation) + varint_bytes(delta.after) + 1
 }

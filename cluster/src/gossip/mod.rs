@@ -21,7 +21,7 @@
 //! and a member's heartbeat travels in the corresponding fraction of exchanges.
 //!
 //! Important updates (a changed status, address, rack, weight or build, or a restart) do not wait for their
-//! page. For [`NEWS_ROUNDS`] rounds after learning of one, a node piggybacks that member's digest on every
+//! page. For [`PIGGYBACK_ROUNDS`] rounds after learning of one, a node piggybacks that member's digest on every
 //! SYN.
 //!
 //! # Failure detection
@@ -33,31 +33,31 @@
 //! # The topology
 //! The topology determines which nodes gossip and whose state is gossiped. Nodes that it does not list are
 //! ignored. Every message carries the epoch and digest of the sender's topology. If they differ from the
-//! receiver's, [`Effect::SendTopology`] asks the caller to send the topology itself.
+//! receiver's, [`GossipEffect::SendTopology`] asks the caller to send the topology itself.
 
-mod about;
 mod api;
 mod entry;
-mod kept;
+mod hint_targets;
 mod members;
 mod message;
+mod node_state;
 mod peer;
 pub mod phi;
 
 use std::collections::VecDeque;
 
-pub use self::about::{About, StoreState, TopologyMark};
 pub use self::api::{
-    Cause, Effect, FAN_OUT_MAX, GossipOptions, GossipSettings, INTERVAL_MS_MAX, INTERVAL_MS_MIN, Liveness,
-    PeerView,
+    DownCause, FAN_OUT_MAX, GossipEffect, GossipOptions, GossipSettings, INTERVAL_MS_MAX, INTERVAL_MS_MIN,
+    Liveness, PeerView,
 };
-pub use self::entry::{ENTRIES_MAX, ENTRY_BYTES_MAX, Entries, Entry, NODE_BYTES_MAX};
-pub use self::kept::KeptFor;
+pub use self::entry::{ENTRIES_MAX, ENTRY_BYTES_MAX, GossipEntries, GossipEntry, NODE_BYTES_MAX};
+pub use self::hint_targets::HintTargetSet;
 use self::members::Members;
-use self::message::{DIGEST_BYTES_MAX, Draft};
-pub use self::message::{Delta, Digest, GossipMessage, Leg, MESSAGE_BYTES_MAX};
+use self::message::{DIGEST_BYTES_MAX, MessageBuilder};
+pub use self::message::{Delta, Digest, GossipMessage, GossipStep, MESSAGE_BYTES_MAX};
+pub use self::node_state::{NodeState, StoreHealth, TopologyFingerprint};
 pub use self::peer::Heartbeat;
-use self::peer::{Moment, Peer};
+use self::peer::{DetectorTime, Peer};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::topology::Topology;
@@ -67,13 +67,13 @@ use crate::topology::Topology;
 pub const PAUSE_INTERVALS: u64 = 5;
 /// Publication period, in intervals, of lazily published entries such as the load and the age of the oldest
 /// hint.
-pub const LEISURE_INTERVALS: u64 = 60;
+pub const LAZY_PUBLISH_INTERVALS: u64 = 60;
 /// Number of rounds for which an important update is piggybacked on every SYN.
-pub const NEWS_ROUNDS: u64 = 20;
+pub const PIGGYBACK_ROUNDS: u64 = 20;
 /// Maximum number of members with piggybacked updates. Beyond that, the oldest updates wait for their page.
-pub const NEWS_MAX: usize = 256;
+pub const PIGGYBACK_MEMBERS_MAX: usize = 256;
 /// Maximum number of peers that [`Gossip::announce`] notifies directly.
-pub const TOLD_MAX: usize = 256;
+pub const ANNOUNCE_PEERS_MAX: usize = 256;
 /// Maximum number of peers that are sent the topology in one round.
 pub const TOPOLOGIES_PER_ROUND_MAX: usize = 3;
 
@@ -84,10 +84,10 @@ pub struct Gossip {
     random: fastrand::Rng,
     members: Members,
     /// The state that this node is to publish.
-    about: About,
+    node_state: NodeState,
     /// When the lazily published entries were last published.
     published_at: MonoMicros,
-    topology: TopologyMark,
+    topology: TopologyFingerprint,
     /// The seeds that have been resolved to node IDs.
     seeds: Vec<NodeId>,
     /// When the next round is due.
@@ -96,9 +96,9 @@ pub struct Gossip {
     /// When this process resumed from its last pause.
     resumed_at: MonoMicros,
     /// Index of the first member of the next page.
-    page_at: usize,
+    page_start: usize,
     /// The members with piggybacked updates, each with the round in which the update arrived.
-    news: VecDeque<(NodeId, u64)>,
+    piggybacked: VecDeque<(NodeId, u64)>,
     /// The peers that were sent the topology in this round.
     sent_topology: Vec<NodeId>,
 }
@@ -107,33 +107,33 @@ impl Gossip {
     /// Starts gossip at `now`, when a node starts or joins the cluster of `topology`. The first round is due
     /// immediately.
     pub fn new(options: GossipOptions, topology: &Topology, now: MonoMicros) -> Gossip {
-        let mut own = Peer::unheard(options.id);
+        let mut own = Peer::new(options.id);
         own.heartbeat.incarnation = options.incarnation;
         let mut gossip = Gossip {
-            settings: options.settings.bounded(),
-            random: fastrand::Rng::with_seed(options.random),
+            settings: options.settings.clamped(),
+            random: fastrand::Rng::with_seed(options.random_seed),
             members: Members::new(own),
-            about: options.about,
+            node_state: options.node_state,
             published_at: now,
-            topology: TopologyMark::default(),
+            topology: TopologyFingerprint::default(),
             seeds: Vec::new(),
             due_at: now,
             ticked_at: now,
             resumed_at: now,
-            page_at: 0,
-            news: VecDeque::new(),
+            page_start: 0,
+            piggybacked: VecDeque::new(),
             sent_topology: Vec::new(),
         };
         gossip.set_topology(now, topology);
-        gossip.page_at = gossip.random.usize(..gossip.members.len());
+        gossip.page_start = gossip.random.usize(..gossip.members.len());
         gossip
     }
 
     /// Switches to the members of `topology`, excluding those that have left. The state of all other nodes is
-    /// dropped without an [`Effect::Down`].
+    /// dropped without an [`GossipEffect::Down`].
     pub fn set_topology(&mut self, now: MonoMicros, topology: &Topology) {
-        self.topology = TopologyMark::of(topology);
-        self.members.follow(topology);
+        self.topology = TopologyFingerprint::of(topology);
+        self.members.sync_with(topology);
         self.publish(now);
     }
 
@@ -145,7 +145,7 @@ impl Gossip {
 
     /// Applies changed operator settings.
     pub fn set_settings(&mut self, settings: GossipSettings) {
-        self.settings = settings.bounded();
+        self.settings = settings.clamped();
     }
 
     /// Raises this node's incarnation, because peers know of an incarnation that belonged to another process.
@@ -157,35 +157,35 @@ impl Gossip {
         }
     }
 
-    /// Updates this node's published state. [`About::topology`] is ignored.
+    /// Updates this node's published state. [`NodeState::topology`] is ignored.
     ///
-    /// The load and the age of the oldest hint are published lazily, every [`LEISURE_INTERVALS`]. Other
+    /// The load and the age of the oldest hint are published lazily, every [`LAZY_PUBLISH_INTERVALS`]. Other
     /// changes are published immediately.
-    pub fn set_about(&mut self, now: MonoMicros, about: About) {
-        self.about = about;
+    pub fn set_node_state(&mut self, now: MonoMicros, node_state: NodeState) {
+        self.node_state = node_state;
         self.publish(now);
     }
 
-    /// Like [`Gossip::set_about`], but also pushes the state to up to [`TOLD_MAX`] live peers without waiting
+    /// Like [`Gossip::set_node_state`], but also pushes the state to up to [`ANNOUNCE_PEERS_MAX`] live peers without waiting
     /// for a round. They piggyback it on their own messages.
     ///
     /// Use it for changes that peers must act on: shutdown, store failure, or a change of hint targets.
-    pub fn announce(&mut self, now: MonoMicros, about: About, effects: &mut Vec<Effect>) {
-        self.set_about(now, about);
+    pub fn announce(&mut self, now: MonoMicros, node_state: NodeState, effects: &mut Vec<GossipEffect>) {
+        self.set_node_state(now, node_state);
         let own = self.members.own().id;
-        let is_told = |peer: &&Peer| peer.id != own && peer.liveness == Liveness::Up;
-        let live = self.members.iter().filter(is_told).map(|peer| peer.id);
-        for to in self.random.choose_multiple(live, TOLD_MAX) {
+        let is_live_peer = |peer: &&Peer| peer.id != own && peer.liveness == Liveness::Up;
+        let live = self.members.iter().filter(is_live_peer).map(|peer| peer.id);
+        for to in self.random.choose_multiple(live, ANNOUNCE_PEERS_MAX) {
             effects.push(self.push_state(to));
         }
     }
 
     /// Sends this node's heartbeat and state to `to`, outside of a round.
-    pub fn push_state(&self, to: NodeId) -> Effect {
-        let mut draft = Draft::new(Leg::Ack2, self.topology, 1);
-        draft.digest(self.members.own().digest());
-        draft.delta(self.members.own(), 0);
-        Effect::Send { to, message: draft.finish() }
+    pub fn push_state(&self, to: NodeId) -> GossipEffect {
+        let mut builder = MessageBuilder::new(GossipStep::Ack2, self.topology, 1);
+        builder.digest(self.members.own().digest());
+        builder.delta(self.members.own(), 0);
+        GossipEffect::Send { to, message: builder.finish() }
     }
 
     /// When the next round is due.
@@ -194,8 +194,8 @@ impl Gossip {
     }
 
     /// Runs a round if one is due. Call at [`Gossip::due_at`], or at least about once per interval.
-    pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
-        self.notice_pause(now);
+    pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<GossipEffect>) {
+        self.detect_pause(now);
         self.ticked_at = self.ticked_at.max(now);
         if now < self.due_at {
             return;
@@ -205,9 +205,9 @@ impl Gossip {
         self.sent_topology.clear();
         self.members.own_mut().heartbeat.counter += 1;
         self.publish(now);
-        self.judge(now, effects);
+        self.detect_failures(now, effects);
         for to in self.targets() {
-            effects.push(Effect::Send { to, message: self.syn() });
+            effects.push(GossipEffect::Send { to, message: self.syn() });
         }
     }
 
@@ -217,34 +217,34 @@ impl Gossip {
         now: MonoMicros,
         from: NodeId,
         message: &GossipMessage,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<GossipEffect>,
     ) {
         if from == self.members.own().id {
             return;
         }
-        self.notice_pause(now);
+        self.detect_pause(now);
         self.compare_topologies(from, message.topology, effects);
         let differences = self.compare(now, from, message, effects);
         for delta in &message.deltas {
-            self.learn(delta, effects);
+            self.apply_delta(delta, effects);
         }
-        if let Some(message) = self.answer(message.step, differences) {
-            effects.push(Effect::Send { to: from, message });
+        if let Some(message) = self.build_response(message.step, differences) {
+            effects.push(GossipEffect::Send { to: from, message });
         }
     }
 
     /// Records direct evidence that `peer` is alive, such as a frame from it. Resets its phi, but does not
     /// mark it up.
-    pub fn heard_from(&mut self, peer: NodeId, now: MonoMicros) {
+    pub fn record_contact(&mut self, peer: NodeId, now: MonoMicros) {
         if let Some(peer) = self.members.find(0, peer).and_then(|at| self.members.get_mut(at)) {
-            peer.evidence(now);
+            peer.record_contact(now);
         }
     }
 
     /// The liveness of `peer`, or `Unknown` for a non-member. This node is always up.
     pub fn liveness(&self, peer: NodeId) -> Liveness {
         match self.members.find(0, peer) {
-            Some(at) if at == self.members.own_at() => Liveness::Up,
+            Some(at) if at == self.members.own_index() => Liveness::Up,
             Some(at) => self.members.get(at).map_or(Liveness::Unknown, |peer| peer.liveness),
             None => Liveness::Unknown,
         }
@@ -255,44 +255,44 @@ impl Gossip {
     ///
     /// Returns `None` before the first heartbeat, and for a non-member.
     pub fn phi(&self, peer: NodeId, now: MonoMicros) -> Option<f64> {
-        self.members.get(self.members.find(0, peer)?)?.phi(self.moment(now), &self.settings)
+        self.members.get(self.members.find(0, peer)?)?.phi(self.detector_time(now), &self.settings)
     }
 
     /// This node's view of `peer`. For this node itself, the state that it publishes.
     pub fn peer(&self, peer: NodeId, now: MonoMicros) -> Option<PeerView> {
         let peer = self.members.get(self.members.find(0, peer)?)?;
-        Some(peer.view(self.moment(now), &self.settings))
+        Some(peer.view(self.detector_time(now), &self.settings))
     }
 
     /// This node's view of all other members, sorted by ID.
     pub fn peers(&self, now: MonoMicros) -> impl Iterator<Item = PeerView> {
-        let (at, own) = (self.moment(now), self.members.own().id);
+        let (at, own) = (self.detector_time(now), self.members.own().id);
         self.members.iter().filter(move |peer| peer.id != own).map(move |peer| peer.view(at, &self.settings))
     }
 
-    fn moment(&self, now: MonoMicros) -> Moment {
-        Moment { now, resumed_at: self.resumed_at }
+    fn detector_time(&self, now: MonoMicros) -> DetectorTime {
+        DetectorTime { now, resumed_at: self.resumed_at }
     }
 
-    fn intervals(&self, count: u64) -> u64 {
+    fn intervals_us(&self, count: u64) -> u64 {
         count * self.settings.interval_ms * 1_000
     }
 
-    fn notice_pause(&mut self, now: MonoMicros) {
-        if now.micros_since(self.ticked_at) > self.intervals(PAUSE_INTERVALS) {
+    fn detect_pause(&mut self, now: MonoMicros) {
+        if now.micros_since(self.ticked_at) > self.intervals_us(PAUSE_INTERVALS) {
             self.resumed_at = now;
         }
     }
 
     /// Publishes the changes to this node's state that are due.
     fn publish(&mut self, now: MonoMicros) {
-        self.about.topology = self.topology;
-        let is_due = now.micros_since(self.published_at) >= self.intervals(LEISURE_INTERVALS);
+        self.node_state.topology = self.topology;
+        let is_due = now.micros_since(self.published_at) >= self.intervals_us(LAZY_PUBLISH_INTERVALS);
         let entries = &mut self.members.own_mut().entries;
-        let changed = self.about.values().into_iter().filter(|(kind, value)| {
+        let changed = self.node_state.values().into_iter().filter(|(kind, value)| {
             entries
                 .value(*kind)
-                .is_none_or(|old| old != &**value && (is_due || !about::may_wait(*kind, old, value)))
+                .is_none_or(|old| old != &**value && (is_due || !node_state::is_lazy(*kind, old, value)))
         });
         let changed: Vec<(u8, Vec<u8>)> = changed.collect();
         if is_due {
@@ -304,14 +304,14 @@ impl Gossip {
     }
 
     /// Runs the failure detector on every peer.
-    fn judge(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
-        let (at, settings) = (self.moment(now), self.settings);
-        if now.micros_since(self.resumed_at) < self.intervals(PAUSE_INTERVALS) {
+    fn detect_failures(&mut self, now: MonoMicros, effects: &mut Vec<GossipEffect>) {
+        let (at, settings) = (self.detector_time(now), self.settings);
+        if now.micros_since(self.resumed_at) < self.intervals_us(PAUSE_INTERVALS) {
             return;
         }
         for peer in self.members.iter_mut() {
-            if let Some(cause) = peer.judge(at, &settings) {
-                effects.push(Effect::Down { peer: peer.id, cause });
+            if let Some(cause) = peer.detect_failure(at, &settings) {
+                effects.push(GossipEffect::Down { peer: peer.id, cause });
             }
         }
     }
@@ -327,9 +327,9 @@ impl Gossip {
         // If too few peers are up, down peers make up the fan-out. This is how a node that has just started
         // finds the others.
         let missing = self.settings.fan_out - targets.len();
-        let is_one_wanted = self.random.usize(..=live.len()) < down.len();
+        let should_probe_down = self.random.usize(..=live.len()) < down.len();
         let others = live.len() + down.len();
-        targets.extend(self.random.choose_multiple(down, missing.max(usize::from(is_one_wanted))));
+        targets.extend(self.random.choose_multiple(down, missing.max(usize::from(should_probe_down))));
         let has_seed = self.seeds.iter().any(|seed| targets.contains(seed));
         if !has_seed && self.random.usize(..others.max(1)) < self.seeds.len() {
             targets.extend(self.random.choice(self.seeds.iter().copied()));
@@ -340,37 +340,42 @@ impl Gossip {
     /// Builds a SYN with the digests of this node, the members with piggybacked updates, and the next page of
     /// members.
     fn syn(&mut self) -> GossipMessage {
-        let mut draft = Draft::new(Leg::Syn, self.topology, self.members.len());
-        let (members, own) = (&self.members, self.members.own_at());
-        draft.digest(members.own().digest());
-        if members.len() * DIGEST_BYTES_MAX > draft.room() {
-            let oldest = members.own().heartbeat.counter.saturating_sub(NEWS_ROUNDS);
-            self.news.retain(|&(_, round)| round >= oldest);
-            for &(id, _) in &self.news {
+        let mut builder = MessageBuilder::new(GossipStep::Syn, self.topology, self.members.len());
+        let (members, own) = (&self.members, self.members.own_index());
+        builder.digest(members.own().digest());
+        if members.len() * DIGEST_BYTES_MAX > builder.remaining_bytes() {
+            let oldest = members.own().heartbeat.counter.saturating_sub(PIGGYBACK_ROUNDS);
+            self.piggybacked.retain(|&(_, round)| round >= oldest);
+            for &(id, _) in &self.piggybacked {
                 if let Some(peer) = members.find(0, id).and_then(|at| members.get(at)) {
-                    draft.digest(peer.digest());
+                    builder.digest(peer.digest());
                 }
             }
         }
-        let page = (0..members.len()).map(|offset| (self.page_at + offset) % members.len());
+        let page = (0..members.len()).map(|offset| (self.page_start + offset) % members.len());
         let mut taken = 0;
         for at in page {
-            if at != own && !members.get(at).is_some_and(|peer| draft.digest(peer.digest())) {
+            if at != own && !members.get(at).is_some_and(|peer| builder.digest(peer.digest())) {
                 break;
             }
             taken += 1;
         }
-        self.page_at = (self.page_at + taken) % members.len();
-        draft.finish()
+        self.page_start = (self.page_start + taken) % members.len();
+        builder.finish()
     }
 
     /// Requests that the topology be sent to `from` if its topology differs and is not ahead.
-    fn compare_topologies(&mut self, from: NodeId, theirs: TopologyMark, effects: &mut Vec<Effect>) {
-        let is_wanted = theirs != self.topology && theirs.epoch <= self.topology.epoch;
+    fn compare_topologies(
+        &mut self,
+        from: NodeId,
+        theirs: TopologyFingerprint,
+        effects: &mut Vec<GossipEffect>,
+    ) {
+        let is_needed = theirs != self.topology && theirs.epoch <= self.topology.epoch;
         let may_send = self.sent_topology.len() < TOPOLOGIES_PER_ROUND_MAX;
-        if is_wanted && may_send && !self.sent_topology.contains(&from) {
+        if is_needed && may_send && !self.sent_topology.contains(&from) {
             self.sent_topology.push(from);
-            effects.push(Effect::SendTopology { to: from });
+            effects.push(GossipEffect::SendTopology { to: from });
         }
     }
 
@@ -380,83 +385,87 @@ impl Gossip {
         now: MonoMicros,
         from: NodeId,
         message: &GossipMessage,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<GossipEffect>,
     ) -> Differences {
-        let (at_moment, settings, own) = (self.moment(now), self.settings, self.members.own_at());
+        let (time, settings, own) = (self.detector_time(now), self.settings, self.members.own_index());
         let mut differences = Differences::default();
         let mut hint = 0;
         for digest in &message.digests {
             let Some(at) = self.members.find(hint, digest.id) else { continue };
             hint = at + 1;
             let Some(peer) = self.members.get_mut(at) else { continue };
-            let was_of = peer.heartbeat.incarnation;
-            if at != own && peer.beat(at_moment, &settings, digest.heartbeat, digest.id == from) {
-                effects.push(Effect::Up { peer: digest.id });
+            let previous_incarnation = peer.heartbeat.incarnation;
+            if at != own && peer.record_heartbeat(time, &settings, digest.heartbeat, digest.id == from) {
+                effects.push(GossipEffect::Up { peer: digest.id });
             }
             let theirs = (digest.heartbeat.incarnation, digest.version);
-            let ours = peer.progress();
+            let ours = peer.known_version();
             if ours > theirs {
                 let after = if ours.0 == theirs.0 { digest.version } else { 0 };
-                differences.lacking.push((at, after));
+                differences.deltas_to_send.push((at, after));
             }
             // A reply always includes this node's own digest.
             if at != own && (peer.heartbeat > digest.heartbeat || ours < theirs) {
-                differences.telling.push(at);
+                differences.digests_to_send.push(at);
             }
-            if was_of != 0 && was_of < peer.heartbeat.incarnation {
-                self.note_news(digest.id);
+            if previous_incarnation != 0 && previous_incarnation < peer.heartbeat.incarnation {
+                self.piggyback(digest.id);
             }
         }
         differences
     }
 
-    fn answer(&self, step: Leg, mut differences: Differences) -> Option<GossipMessage> {
-        let mut draft = match step {
-            Leg::Syn => Draft::new(Leg::Ack, self.topology, differences.telling.len() + 1),
-            Leg::Ack if !differences.lacking.is_empty() => Draft::new(Leg::Ack2, self.topology, 1),
-            Leg::Ack | Leg::Ack2 => return None,
+    fn build_response(&self, step: GossipStep, mut differences: Differences) -> Option<GossipMessage> {
+        let mut builder = match step {
+            GossipStep::Syn => {
+                MessageBuilder::new(GossipStep::Ack, self.topology, differences.digests_to_send.len() + 1)
+            }
+            GossipStep::Ack if !differences.deltas_to_send.is_empty() => {
+                MessageBuilder::new(GossipStep::Ack2, self.topology, 1)
+            }
+            GossipStep::Ack | GossipStep::Ack2 => return None,
         };
-        draft.digest(self.members.own().digest());
-        if step == Leg::Syn {
-            let telling = differences.telling.iter().filter_map(|&at| self.members.get(at));
+        builder.digest(self.members.own().digest());
+        if step == GossipStep::Syn {
+            let digests_to_send = differences.digests_to_send.iter().filter_map(|&at| self.members.get(at));
             // Digests that do not fit are left for a later exchange.
-            let _ = telling.map(Peer::digest).all(|digest| draft.digest(digest));
+            let _ = digests_to_send.map(Peer::digest).all(|digest| builder.digest(digest));
         }
         // Incremental updates take priority over the full state of members that the peer does not know.
-        differences.lacking.sort_by_key(|&(_, after)| after == 0);
-        for (at, after) in differences.lacking {
-            if !self.members.get(at).is_some_and(|peer| draft.delta(peer, after)) {
+        differences.deltas_to_send.sort_by_key(|&(_, after)| after == 0);
+        for (at, after) in differences.deltas_to_send {
+            if !self.members.get(at).is_some_and(|peer| builder.delta(peer, after)) {
                 break;
             }
         }
-        (step == Leg::Syn || draft.has_deltas()).then(|| draft.finish())
+        (step == GossipStep::Syn || builder.has_deltas()).then(|| builder.finish())
     }
 
-    fn learn(&mut self, delta: &Delta, effects: &mut Vec<Effect>) {
-        let Some(at) = self.members.find(0, delta.id).filter(|at| *at != self.members.own_at()) else {
+    fn apply_delta(&mut self, delta: &Delta, effects: &mut Vec<GossipEffect>) {
+        let Some(at) = self.members.find(0, delta.id).filter(|at| *at != self.members.own_index()) else {
             return;
         };
         let Some(peer) = self.members.get_mut(at) else { return };
-        let is_news = peer.learn(delta);
-        if let Some(cause) = peer.stop() {
-            effects.push(Effect::Down { peer: delta.id, cause });
+        let is_urgent = peer.apply_delta(delta);
+        if let Some(cause) = peer.poll_out_of_service() {
+            effects.push(GossipEffect::Down { peer: delta.id, cause });
         }
-        if let Some(has_room) = peer.fill() {
-            effects.push(Effect::Room { peer: delta.id, has_room });
+        if let Some(has_free_space) = peer.poll_disk_space() {
+            effects.push(GossipEffect::DiskSpace { peer: delta.id, has_free_space });
         }
-        if let Some(kept_for) = peer.keep() {
-            effects.push(Effect::Kept { peer: delta.id, kept_for });
+        if let Some(hint_targets) = peer.poll_hint_targets() {
+            effects.push(GossipEffect::HintTargets { peer: delta.id, hint_targets });
         }
-        if is_news {
-            self.note_news(delta.id);
+        if is_urgent {
+            self.piggyback(delta.id);
         }
     }
 
-    fn note_news(&mut self, id: NodeId) {
-        self.news.retain(|&(known, _)| known != id);
-        self.news.push_back((id, self.members.own().heartbeat.counter));
-        if self.news.len() > NEWS_MAX {
-            self.news.pop_front();
+    fn piggyback(&mut self, id: NodeId) {
+        self.piggybacked.retain(|&(known, _)| known != id);
+        self.piggybacked.push_back((id, self.members.own().heartbeat.counter));
+        if self.piggybacked.len() > PIGGYBACK_MEMBERS_MAX {
+            self.piggybacked.pop_front();
         }
     }
 }
@@ -465,9 +474,9 @@ impl Gossip {
 #[derive(Default)]
 struct Differences {
     /// The members whose entries the peer lacks, each with the version that the peer has.
-    lacking: Vec<(usize, u64)>,
+    deltas_to_send: Vec<(usize, u64)>,
     /// The members whose local digest should be sent to the peer.
-    telling: Vec<usize>,
+    digests_to_send: Vec<usize>,
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! The local view of one member: its heartbeat, entries and liveness.
 
-use super::about::{self, About, StoreState};
-use super::api::{Cause, GossipSettings, Liveness, PeerView};
-use super::entry::Entries;
-use super::kept::KeptFor;
+use super::api::{DownCause, GossipSettings, Liveness, PeerView};
+use super::entry::GossipEntries;
+use super::hint_targets::HintTargetSet;
 use super::message::{Delta, Digest};
-use super::phi::Arrivals;
+use super::node_state::{self, NodeState, StoreHealth};
+use super::phi::ArrivalWindow;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -19,7 +19,7 @@ pub struct Heartbeat {
 
 /// The time inputs of the failure detector.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
+pub(super) struct DetectorTime {
     pub(super) now: MonoMicros,
     /// When this process started, or resumed from its last pause.
     pub(super) resumed_at: MonoMicros,
@@ -32,28 +32,28 @@ pub(super) struct Peer {
     /// The default value until a heartbeat has arrived.
     pub(super) heartbeat: Heartbeat,
     /// The entries of the heartbeat's incarnation.
-    pub(super) entries: Entries,
-    arrivals: Arrivals,
+    pub(super) entries: GossipEntries,
+    arrivals: ArrivalWindow,
     pub(super) liveness: Liveness,
     is_full: bool,
     /// The nodes for which the member holds hints.
-    kept_for: KeptFor,
+    hint_targets: HintTargetSet,
     /// Whether the member is not up but one newer heartbeat has been relayed. The next one marks it up.
-    is_stirring: bool,
+    has_relayed_heartbeat: bool,
 }
 
 impl Peer {
     /// Creates a member of which nothing is known yet.
-    pub(super) fn unheard(id: NodeId) -> Peer {
+    pub(super) fn new(id: NodeId) -> Peer {
         Peer {
             id,
             heartbeat: Heartbeat::default(),
-            entries: Entries::default(),
-            arrivals: Arrivals::first(MonoMicros(0), 0),
+            entries: GossipEntries::default(),
+            arrivals: ArrivalWindow::first(MonoMicros(0), 0),
             liveness: Liveness::Unknown,
             is_full: false,
-            kept_for: KeptFor::default(),
-            is_stirring: false,
+            hint_targets: HintTargetSet::default(),
+            has_relayed_heartbeat: false,
         }
     }
 
@@ -62,7 +62,7 @@ impl Peer {
     }
 
     /// The incarnation and version up to which its entries are known.
-    pub(super) fn progress(&self) -> (u64, u64) {
+    pub(super) fn known_version(&self) -> (u64, u64) {
         (self.heartbeat.incarnation, self.entries.version())
     }
 
@@ -72,9 +72,9 @@ impl Peer {
     /// A relayed heartbeat that is new to this node may still be old: it may be the last one of a member that
     /// died while this node was down or partitioned. It therefore takes two relayed heartbeats to mark a
     /// member up.
-    pub(super) fn beat(
+    pub(super) fn record_heartbeat(
         &mut self,
-        at: Moment,
+        time: DetectorTime,
         settings: &GossipSettings,
         heartbeat: Heartbeat,
         is_direct: bool,
@@ -83,15 +83,15 @@ impl Peer {
             return false;
         }
         if heartbeat.incarnation > self.heartbeat.incarnation {
-            self.entries = Entries::default();
-            self.arrivals = Arrivals::first(at.now, settings.interval_ms);
+            self.entries = GossipEntries::default();
+            self.arrivals = ArrivalWindow::first(time.now, settings.interval_ms);
         } else if heartbeat > self.heartbeat {
             // An interval that overlaps a local pause or the member's downtime is not a valid sample.
-            let is_gap = self.liveness == Liveness::Up && self.arrivals.arrived_at() >= at.resumed_at;
-            self.arrivals.heartbeat(at.now, settings.interval_ms, is_gap);
+            let is_sample = self.liveness == Liveness::Up && self.arrivals.arrived_at() >= time.resumed_at;
+            self.arrivals.record_heartbeat(time.now, settings.interval_ms, is_sample);
         } else {
-            self.arrivals.evidence(at.now);
-            if !self.is_stirring {
+            self.arrivals.record_contact(time.now);
+            if !self.has_relayed_heartbeat {
                 return false;
             }
         }
@@ -99,8 +99,8 @@ impl Peer {
         if self.liveness == Liveness::Up || self.out_of_service().is_some() {
             return false;
         }
-        let is_up = is_direct || self.is_stirring;
-        self.is_stirring = !is_up;
+        let is_up = is_direct || self.has_relayed_heartbeat;
+        self.has_relayed_heartbeat = !is_up;
         if is_up {
             self.liveness = Liveness::Up;
         }
@@ -108,7 +108,7 @@ impl Peer {
     }
 
     /// Merges a delta. Returns whether it contains an update to piggyback.
-    pub(super) fn learn(&mut self, delta: &Delta) -> bool {
+    pub(super) fn apply_delta(&mut self, delta: &Delta) -> bool {
         // Ignore a delta that would leave a gap, because the missing versions would then count as known. The
         // next exchange transfers them all.
         let fits = delta.incarnation == self.heartbeat.incarnation && delta.after <= self.entries.version();
@@ -116,68 +116,73 @@ impl Peer {
     }
 
     /// Records direct evidence that the member is alive.
-    pub(super) fn evidence(&mut self, now: MonoMicros) {
-        self.arrivals.evidence(now);
+    pub(super) fn record_contact(&mut self, now: MonoMicros) {
+        self.arrivals.record_contact(now);
     }
 
     /// The reason that the member has announced for being out of service, if any.
-    fn out_of_service(&self) -> Option<Cause> {
-        if about::is_stopping(&self.entries) {
-            return Some(Cause::Stopping);
+    fn out_of_service(&self) -> Option<DownCause> {
+        if node_state::is_stopping(&self.entries) {
+            return Some(DownCause::Stopping);
         }
-        (about::store_of(&self.entries) == StoreState::Failed).then_some(Cause::Failed)
+        (node_state::store_health(&self.entries) == StoreHealth::Failed).then_some(DownCause::Failed)
     }
 
     /// If the member's disk-full state has changed, returns whether it now has free space.
-    pub(super) fn fill(&mut self) -> Option<bool> {
-        let is_full = about::store_of(&self.entries) == StoreState::Full;
+    pub(super) fn poll_disk_space(&mut self) -> Option<bool> {
+        let is_full = node_state::store_health(&self.entries) == StoreHealth::Full;
         (std::mem::replace(&mut self.is_full, is_full) != is_full).then_some(!is_full)
     }
 
     /// If the member's hint targets have changed, returns the new set.
-    pub(super) fn keep(&mut self) -> Option<KeptFor> {
-        let kept_for = about::kept_for(&self.entries).filter(|kept_for| *kept_for != self.kept_for)?;
-        self.kept_for.clone_from(&kept_for);
-        Some(kept_for)
+    pub(super) fn poll_hint_targets(&mut self) -> Option<HintTargetSet> {
+        let hint_targets = node_state::hint_targets(&self.entries)
+            .filter(|hint_targets| *hint_targets != self.hint_targets)?;
+        self.hint_targets.clone_from(&hint_targets);
+        Some(hint_targets)
     }
 
     /// Marks the member down if it is up and has announced that it is out of service.
-    pub(super) fn stop(&mut self) -> Option<Cause> {
+    pub(super) fn poll_out_of_service(&mut self) -> Option<DownCause> {
         let cause = self.out_of_service().filter(|_| self.liveness == Liveness::Up)?;
         self.liveness = Liveness::Down;
         Some(cause)
     }
 
     /// Marks the member down if it is up and its phi exceeds the threshold.
-    pub(super) fn judge(&mut self, at: Moment, settings: &GossipSettings) -> Option<Cause> {
-        if self.liveness != Liveness::Up && !self.is_stirring {
+    pub(super) fn detect_failure(
+        &mut self,
+        time: DetectorTime,
+        settings: &GossipSettings,
+    ) -> Option<DownCause> {
+        if self.liveness != Liveness::Up && !self.has_relayed_heartbeat {
             return None;
         }
-        let phi = self.arrivals.phi(at.now, at.resumed_at, settings.interval_ms);
+        let phi = self.arrivals.phi(time.now, time.resumed_at, settings.interval_ms);
         if phi <= settings.phi_threshold {
             return None;
         }
-        self.is_stirring = false;
+        self.has_relayed_heartbeat = false;
         if self.liveness != Liveness::Up {
             return None;
         }
         self.liveness = Liveness::Down;
-        Some(Cause::Silence { phi })
+        Some(DownCause::Silence { phi })
     }
 
-    pub(super) fn phi(&self, at: Moment, settings: &GossipSettings) -> Option<f64> {
-        let is_heard = self.heartbeat != Heartbeat::default();
-        is_heard.then(|| self.arrivals.phi(at.now, at.resumed_at, settings.interval_ms))
+    pub(super) fn phi(&self, time: DetectorTime, settings: &GossipSettings) -> Option<f64> {
+        let has_heartbeat = self.heartbeat != Heartbeat::default();
+        has_heartbeat.then(|| self.arrivals.phi(time.now, time.resumed_at, settings.interval_ms))
     }
 
-    pub(super) fn view(&self, at: Moment, settings: &GossipSettings) -> PeerView {
+    pub(super) fn view(&self, time: DetectorTime, settings: &GossipSettings) -> PeerView {
         PeerView {
             id: self.id,
             liveness: self.liveness,
-            phi: self.phi(at, settings),
+            phi: self.phi(time, settings),
             heartbeat: self.heartbeat,
             version: self.entries.version(),
-            about: About::of(&self.entries),
+            node_state: NodeState::from_entries(&self.entries),
         }
     }
 }

@@ -20,7 +20,7 @@
 //! - The mean is at least one gossip interval. Heartbeats are not generated faster than that, so a smaller
 //!   mean reflects network bursts, not the peer.
 //! - Gaps caused by a local pause or by the peer's downtime are not recorded.
-//! - Silence is measured from the end of the last local pause at the earliest: see [`Arrivals::phi`].
+//! - Silence is measured from the end of the last local pause at the earliest: see [`ArrivalWindow::phi`].
 //!
 //! As in Cassandra, the window starts with a synthetic gap. It is two gossip intervals, to err on the long
 //! side.
@@ -38,18 +38,18 @@ pub const GAP_INTERVALS_MAX: u64 = 10;
 
 /// The arrival window of one peer's heartbeats.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrivals {
+pub struct ArrivalWindow {
     /// When the last heartbeat arrived.
     arrived_at: MonoMicros,
     /// When the last sign of life arrived: a heartbeat or direct evidence.
-    heard_at: MonoMicros,
-    older: Half,
-    newer: Half,
+    last_contact_at: MonoMicros,
+    older: HalfWindow,
+    newer: HalfWindow,
 }
 
 /// One half of the window.
 #[derive(Clone, Copy, Debug, Default)]
-struct Half {
+struct HalfWindow {
     /// Number of gaps, at most [`HALF_WINDOW`].
     gaps: u16,
     /// Sum of the gaps, in milliseconds. Fits [`HALF_WINDOW`] gaps of 10 one-minute intervals, the worst
@@ -57,18 +57,18 @@ struct Half {
     sum_ms: u32,
 }
 
-impl Arrivals {
+impl ArrivalWindow {
     /// Creates the window for a first heartbeat at `now`. `interval_ms` is the gossip interval.
-    pub fn first(now: MonoMicros, interval_ms: u64) -> Arrivals {
-        let mut newer = Half::default();
+    pub fn first(now: MonoMicros, interval_ms: u64) -> ArrivalWindow {
+        let mut newer = HalfWindow::default();
         newer.add(FIRST_GAP_INTERVALS * interval_ms);
-        Arrivals { arrived_at: now, heard_at: now, older: Half::default(), newer }
+        ArrivalWindow { arrived_at: now, last_contact_at: now, older: HalfWindow::default(), newer }
     }
 
     /// Records a newer heartbeat at `now`. If `is_sample`, the time since the previous one is added to the
     /// window.
-    pub fn heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_gap: bool) {
-        if is_gap {
+    pub fn record_heartbeat(&mut self, now: MonoMicros, interval_ms: u64, is_sample: bool) {
+        if is_sample {
             let gap_ms = now.micros_since(self.arrived_at) / 1_000;
             if self.newer.gaps >= HALF_WINDOW {
                 self.older = std::mem::take(&mut self.newer);
@@ -76,12 +76,12 @@ impl Arrivals {
             self.newer.add(gap_ms.min(GAP_INTERVALS_MAX * interval_ms));
         }
         self.arrived_at = now;
-        self.heard_at = now;
+        self.last_contact_at = now;
     }
 
     /// Records a sign of life other than a newer heartbeat. This ends the silence without adding a gap.
-    pub fn evidence(&mut self, now: MonoMicros) {
-        self.heard_at = self.heard_at.max(now);
+    pub fn record_contact(&mut self, now: MonoMicros) {
+        self.last_contact_at = self.last_contact_at.max(now);
     }
 
     /// When the last heartbeat arrived.
@@ -94,8 +94,8 @@ impl Arrivals {
         let gaps = f64::from(self.older.gaps) + f64::from(self.newer.gaps);
         let sum = f64::from(self.older.sum_ms) + f64::from(self.newer.sum_ms);
         #[expect(clippy::cast_precision_loss, reason = "an interval is at most a minute")]
-        let floor = interval_ms as f64;
-        (sum / gaps).max(floor)
+        let minimum = interval_ms as f64;
+        (sum / gaps).max(minimum)
     }
 
     /// The suspicion level at `now`: 0 just after a sign of life, then rising without bound.
@@ -103,12 +103,12 @@ impl Arrivals {
     /// Silence is measured from `resumed_at` at the earliest. That is the end of this process's last pause,
     /// during which it could receive nothing.
     pub fn phi(&self, now: MonoMicros, resumed_at: MonoMicros, interval_ms: u64) -> f64 {
-        let elapsed_ms = now.since(self.heard_at.max(resumed_at)).as_secs_f64() * 1_000.0;
+        let elapsed_ms = now.since(self.last_contact_at.max(resumed_at)).as_secs_f64() * 1_000.0;
         LOG10_E * elapsed_ms / self.mean_ms(interval_ms)
     }
 }
 
-impl Half {
+impl HalfWindow {
     fn add(&mut self, gap_ms: u64) {
         self.gaps += 1;
         self.sum_ms = self.sum_ms.saturating_add(u32::try_from(gap_ms).unwrap_or(u32::MAX));
@@ -122,23 +122,23 @@ mod tests {
     const START: MonoMicros = MonoMicros(1_000_000);
     const NEVER: MonoMicros = MonoMicros(0);
 
-    fn close(a: f64, b: f64) -> bool {
+    fn is_close(a: f64, b: f64) -> bool {
         (a - b).abs() < 1e-3
     }
 
     /// A window with the gaps `gaps_ms`, and the time of the last heartbeat.
-    fn with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (Arrivals, MonoMicros) {
+    fn with_gaps(gaps_ms: impl IntoIterator<Item = u64>) -> (ArrivalWindow, MonoMicros) {
         let mut now = START;
-        let mut arrivals = Arrivals::first(now, 1_000);
+        let mut arrivals = ArrivalWindow::first(now, 1_000);
         for gap_ms in gaps_ms {
             now = now.plus_millis(gap_ms);
-            arrivals.heartbeat(now, 1_000, true);
+            arrivals.record_heartbeat(now, 1_000, true);
         }
         (arrivals, now)
     }
 
     #[test]
-    fn phi_is_the_table_of_cassandras_formula() {
+    fn phi_matches_cassandras_formula() {
         // (gap, silence, phi). A hundred gaps push the synthetic first one out of the window.
         let table = [
             (1_000, 0, 0.0),
@@ -152,25 +152,28 @@ mod tests {
         for (gap_ms, silence_ms, phi) in table {
             let (arrivals, last) = with_gaps([gap_ms; 100]);
             let found = arrivals.phi(last.plus_millis(silence_ms), NEVER, 1_000);
-            assert!(close(found, phi), "gaps of {gap_ms} ms, {silence_ms} ms of silence: {found}, not {phi}");
+            assert!(
+                is_close(found, phi),
+                "gaps of {gap_ms} ms, {silence_ms} ms of silence: {found}, not {phi}"
+            );
         }
     }
 
     #[test]
-    fn the_first_heartbeat_counts_as_one_of_a_slow_peer() {
-        let arrivals = Arrivals::first(START, 1_000);
-        assert!(close(arrivals.phi(START.plus_millis(18_420), NEVER, 1_000), 4.0));
-        assert!(close(arrivals.phi(START.plus_millis(36_841), NEVER, 1_000), 8.0));
+    fn the_initial_mean_gap_is_two_intervals() {
+        let arrivals = ArrivalWindow::first(START, 1_000);
+        assert!(is_close(arrivals.phi(START.plus_millis(18_420), NEVER, 1_000), 4.0));
+        assert!(is_close(arrivals.phi(START.plus_millis(36_841), NEVER, 1_000), 8.0));
     }
 
     #[test]
-    fn bursts_do_not_make_the_detector_eager() {
+    fn bursts_do_not_lower_the_mean_below_the_interval() {
         let (arrivals, _) = with_gaps([10; 100]);
-        assert!(close(arrivals.mean_ms(1_000), 1_000.0));
+        assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
     }
 
     #[test]
-    fn a_long_gap_counts_as_the_longest_that_is_recorded() {
+    fn a_long_gap_is_capped() {
         let (arrivals, _) = with_gaps([1_000; 99].into_iter().chain([600_000]));
         let mean = arrivals.mean_ms(1_000);
         assert!(mean < 1_200.0, "one outage must not make the detector slow: {mean}");
@@ -178,32 +181,32 @@ mod tests {
     }
 
     #[test]
-    fn the_window_forgets_what_is_older_than_a_hundred_gaps() {
+    fn the_window_holds_the_last_fifty_to_a_hundred_gaps() {
         let (arrivals, _) = with_gaps([5_000; 100].into_iter().chain([1_000; 100]));
-        assert!(close(arrivals.mean_ms(1_000), 1_000.0));
+        assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
         let (arrivals, _) = with_gaps([5_000; 100].into_iter().chain([1_000; 25]));
         assert!(arrivals.mean_ms(1_000) > 3_000.0, "the window holds at least 50 gaps");
     }
 
     #[test]
-    fn gaps_that_are_no_samples_leave_the_mean_alone() {
+    fn unsampled_gaps_do_not_change_the_mean() {
         let (mut arrivals, last) = with_gaps([1_000; 100]);
-        let back = last.plus_millis(300_000);
-        arrivals.heartbeat(back, 1_000, false);
-        assert!(close(arrivals.mean_ms(1_000), 1_000.0));
-        assert!(close(arrivals.phi(back, NEVER, 1_000), 0.0));
+        let returned_at = last.plus_millis(300_000);
+        arrivals.record_heartbeat(returned_at, 1_000, false);
+        assert!(is_close(arrivals.mean_ms(1_000), 1_000.0));
+        assert!(is_close(arrivals.phi(returned_at, NEVER, 1_000), 0.0));
     }
 
     #[test]
-    fn evidence_ends_the_silence_and_is_no_gap() {
+    fn direct_contact_resets_phi_without_adding_a_gap() {
         let (mut arrivals, last) = with_gaps([2_000; 100]);
-        arrivals.evidence(last.plus_millis(1_500));
-        assert!(close(arrivals.phi(last.plus_millis(1_500), NEVER, 1_000), 0.0));
-        arrivals.heartbeat(last.plus_millis(2_000), 1_000, true);
-        assert!(close(arrivals.mean_ms(1_000), 2_000.0));
-        arrivals.evidence(last);
+        arrivals.record_contact(last.plus_millis(1_500));
+        assert!(is_close(arrivals.phi(last.plus_millis(1_500), NEVER, 1_000), 0.0));
+        arrivals.record_heartbeat(last.plus_millis(2_000), 1_000, true);
+        assert!(is_close(arrivals.mean_ms(1_000), 2_000.0));
+        arrivals.record_contact(last);
         assert!(
-            close(arrivals.phi(last.plus_millis(2_000), NEVER, 1_000), 0.0),
+            is_close(arrivals.phi(last.plus_millis(2_000), NEVER, 1_000), 0.0),
             "old evidence changes nothing"
         );
     }
@@ -212,7 +215,7 @@ mod tests {
     fn silence_counts_from_the_end_of_a_local_pause() {
         let (arrivals, last) = with_gaps([1_000; 100]);
         let resumed = last.plus_millis(60_000);
-        assert!(close(arrivals.phi(resumed, resumed, 1_000), 0.0));
-        assert!(close(arrivals.phi(resumed.plus_millis(18_420), resumed, 1_000), 8.0));
+        assert!(is_close(arrivals.phi(resumed, resumed, 1_000), 0.0));
+        assert!(is_close(arrivals.phi(resumed.plus_millis(18_420), resumed, 1_000), 8.0));
     }
 }

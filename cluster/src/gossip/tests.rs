@@ -5,8 +5,8 @@ mod properties;
 
 use super::*;
 use crate::ring::VNODES_DEFAULT;
-use crate::topology::{Endpoint, Member, Order};
-use crate::transition::Progress;
+use crate::topology::{Directive, Endpoint, Member};
+use crate::transition::TransitionProgress;
 use gyre_storage::UnixMillis;
 
 const START: MonoMicros = MonoMicros(1_000_000_000);
@@ -20,7 +20,7 @@ fn topology(ids: impl IntoIterator<Item = u64>) -> Topology {
         id: id(raw),
         incarnation: 1,
         revision: 0,
-        disk: 1,
+        disk_id: 1,
         client_addr: Endpoint::new("host", 1),
         tls_port: 0,
         peer_addr: Endpoint::new("host", 2),
@@ -28,32 +28,33 @@ fn topology(ids: impl IntoIterator<Item = u64>) -> Topology {
         vnodes: VNODES_DEFAULT,
         build: String::new(),
     });
-    Topology::form(7, "test", 3, members)
+    Topology::bootstrap(7, "test", 3, members)
 }
 
-fn about(raw: u64) -> About {
-    About {
+fn node_state(raw: u64) -> NodeState {
+    NodeState {
         is_stopping: false,
         client_addr: Endpoint::new(format!("node-{raw}"), 6379),
         peer_addr: Endpoint::new(format!("node-{raw}"), 16379),
         rack: raw.is_multiple_of(2).then(|| "r1".to_owned()),
         weight: 150,
-        topology: TopologyMark::default(),
+        topology: TopologyFingerprint::default(),
         build: "0.1.0".into(),
         load: 0,
         oldest_hint: None,
-        kept_for: KeptFor::default(),
-        floor: None,
-        away: Vec::new(),
-        store: StoreState::Well,
+        hint_targets: HintTargetSet::default(),
+        retention_floor: None,
+        expiry_votes: Vec::new(),
+        store: StoreHealth::Healthy,
         is_incomplete: false,
-        progress: Progress::default(),
+        progress: TransitionProgress::default(),
     }
 }
 
 fn node(raw: u64, incarnation: u64, topology: &Topology, now: MonoMicros) -> Gossip {
     let settings = GossipSettings::default();
-    let options = GossipOptions { id: id(raw), incarnation, about: about(raw), settings, random: raw };
+    let options =
+        GossipOptions { id: id(raw), incarnation, node_state: node_state(raw), settings, random_seed: raw };
     Gossip::new(options, topology, now)
 }
 
@@ -72,17 +73,21 @@ fn at(ms: u64) -> MonoMicros {
 }
 
 /// Ticks `nodes[from]`, and returns its messages and its other effects.
-fn tick(nodes: &mut [Gossip], from: usize, now: MonoMicros) -> (Vec<(NodeId, GossipMessage)>, Vec<Effect>) {
+fn tick(
+    nodes: &mut [Gossip],
+    from: usize,
+    now: MonoMicros,
+) -> (Vec<(NodeId, GossipMessage)>, Vec<GossipEffect>) {
     let mut effects = Vec::new();
     nodes[from].tick(now, &mut effects);
     split(effects)
 }
 
-fn split(effects: Vec<Effect>) -> (Vec<(NodeId, GossipMessage)>, Vec<Effect>) {
+fn split(effects: Vec<GossipEffect>) -> (Vec<(NodeId, GossipMessage)>, Vec<GossipEffect>) {
     let (mut messages, mut others) = (Vec::new(), Vec::new());
     for effect in effects {
         match effect {
-            Effect::Send { to, message } => messages.push((to, message)),
+            GossipEffect::Send { to, message } => messages.push((to, message)),
             other => others.push(other),
         }
     }
@@ -95,7 +100,7 @@ fn deliver(
     from: NodeId,
     message: &GossipMessage,
     now: MonoMicros,
-) -> (Option<GossipMessage>, Vec<Effect>) {
+) -> (Option<GossipMessage>, Vec<GossipEffect>) {
     let mut bytes = Vec::new();
     message.encode(&mut bytes);
     assert!(bytes.len() <= MESSAGE_BYTES_MAX);
@@ -108,21 +113,32 @@ fn deliver(
 }
 
 /// Runs a complete exchange from `nodes[from]` to `nodes[to]`, and returns the effects at both.
-fn exchange(nodes: &mut [Gossip], from: usize, to: usize, now: MonoMicros) -> (Vec<Effect>, Vec<Effect>) {
+fn exchange(
+    nodes: &mut [Gossip],
+    from: usize,
+    to: usize,
+    now: MonoMicros,
+) -> (Vec<GossipEffect>, Vec<GossipEffect>) {
     let (a, b) = (own(&nodes[from]), own(&nodes[to]));
     let syn = nodes[from].syn();
     let (ack, mut at_b) = deliver(&mut nodes[to], a, &syn, now);
     let (ack2, at_a) = deliver(&mut nodes[from], b, &ack.expect("a SYN gets an ACK"), now);
     if let Some(ack2) = ack2 {
-        let (nothing, more) = deliver(&mut nodes[to], a, &ack2, now);
-        assert_eq!(nothing, None);
+        let (response, more) = deliver(&mut nodes[to], a, &ack2, now);
+        assert_eq!(response, None);
         at_b.extend(more);
     }
     (at_a, at_b)
 }
 
 /// Sends one heartbeat per second from `nodes[from]` to `nodes[to]` only, until `until_ms`.
-fn beat(nodes: &mut [Gossip], from: usize, to: usize, from_ms: u64, until_ms: u64) -> Vec<Effect> {
+fn send_heartbeats(
+    nodes: &mut [Gossip],
+    from: usize,
+    to: usize,
+    from_ms: u64,
+    until_ms: u64,
+) -> Vec<GossipEffect> {
     let mut effects = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
         nodes[from].tick(at(ms), &mut Vec::new());
@@ -133,7 +149,7 @@ fn beat(nodes: &mut [Gossip], from: usize, to: usize, from_ms: u64, until_ms: u6
 }
 
 /// Ticks `gossip` in isolation until `until_ms`. Returns the effects other than messages, with their times.
-fn alone(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, Effect)> {
+fn tick_in_isolation(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, GossipEffect)> {
     let mut found = Vec::new();
     for ms in (from_ms..=until_ms).step_by(1_000) {
         let mut effects = Vec::new();
@@ -144,17 +160,20 @@ fn alone(gossip: &mut Gossip, from_ms: u64, until_ms: u64) -> Vec<(u64, Effect)>
 }
 
 #[test]
-fn one_exchange_makes_two_nodes_known_and_up_to_each_other() {
+fn one_exchange_makes_two_nodes_mark_each_other_up() {
     let mut nodes = nodes(2);
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
     assert_eq!(nodes[0].phi(id(2), START), None);
     let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
-    assert_eq!((at_a, at_b), (vec![Effect::Up { peer: id(2) }], vec![Effect::Up { peer: id(1) }]));
+    assert_eq!(
+        (at_a, at_b),
+        (vec![GossipEffect::Up { peer: id(2) }], vec![GossipEffect::Up { peer: id(1) }])
+    );
     for (this, that) in [(0, 1), (1, 0)] {
         let peer = own(&nodes[that]);
         let view = nodes[this].peer(peer, START).unwrap();
-        assert_eq!(view.about, nodes[that].peer(peer, START).unwrap().about);
-        assert!(view.about.is_some());
+        assert_eq!(view.node_state, nodes[that].peer(peer, START).unwrap().node_state);
+        assert!(view.node_state.is_some());
         assert_eq!(view.liveness, Liveness::Up);
         assert_eq!(nodes[this].phi(peer, START), Some(0.0));
     }
@@ -173,33 +192,35 @@ fn a_quiet_exchange_has_no_third_step_and_no_entries() {
 }
 
 #[test]
-fn a_change_travels_alone() {
+fn only_the_changed_entry_is_sent() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
-    nodes[0].set_about(START, About { build: "0.2.0".into(), ..about(1) });
+    nodes[0].set_node_state(START, NodeState { build: "0.2.0".into(), ..node_state(1) });
     let syn = nodes[1].syn();
     let (ack, _) = deliver(&mut nodes[0], id(2), &syn, START);
     let ack = ack.unwrap();
     assert_eq!(ack.deltas.len(), 1);
     assert_eq!(ack.deltas[0].entries.len(), 1);
     deliver(&mut nodes[1], id(1), &ack, START);
-    assert_eq!(nodes[1].peer(id(1), START).unwrap().about.unwrap().build, "0.2.0");
+    assert_eq!(nodes[1].peer(id(1), START).unwrap().node_state.unwrap().build, "0.2.0");
 }
 
 #[test]
-fn load_waits_for_its_time_and_a_first_hint_does_not() {
+fn load_is_published_lazily_and_a_first_hint_immediately() {
     let mut nodes = nodes(1);
     let version = |gossip: &Gossip| gossip.members.own().entries.version();
     let before = version(&nodes[0]);
-    nodes[0].set_about(at(1_000), About { load: 5, ..about(1) });
+    nodes[0].set_node_state(at(1_000), NodeState { load: 5, ..node_state(1) });
     assert_eq!(version(&nodes[0]), before);
-    nodes[0].set_about(at(2_000), About { load: 6, oldest_hint: Some(UnixMillis(9)), ..about(1) });
+    nodes[0]
+        .set_node_state(at(2_000), NodeState { load: 6, oldest_hint: Some(UnixMillis(9)), ..node_state(1) });
     assert_eq!(version(&nodes[0]), before + 1);
-    let seen = |gossip: &Gossip| gossip.peer(id(1), START).unwrap().about.unwrap();
+    let seen = |gossip: &Gossip| gossip.peer(id(1), START).unwrap().node_state.unwrap();
     assert_eq!((seen(&nodes[0]).load, seen(&nodes[0]).oldest_hint), (0, Some(UnixMillis(9))));
-    nodes[0].set_about(at(3_000), About { load: 7, oldest_hint: Some(UnixMillis(11)), ..about(1) });
+    nodes[0]
+        .set_node_state(at(3_000), NodeState { load: 7, oldest_hint: Some(UnixMillis(11)), ..node_state(1) });
     assert_eq!(version(&nodes[0]), before + 1);
-    tick(&mut nodes, 0, at(LEISURE_INTERVALS * 1_000));
+    tick(&mut nodes, 0, at(LAZY_PUBLISH_INTERVALS * 1_000));
     assert_eq!(version(&nodes[0]), before + 2);
     assert_eq!((seen(&nodes[0]).load, seen(&nodes[0]).oldest_hint), (7, Some(UnixMillis(11))));
 }
@@ -207,103 +228,108 @@ fn load_waits_for_its_time_and_a_first_hint_does_not() {
 #[test]
 fn a_silent_peer_goes_down_and_is_up_at_its_first_heartbeat() {
     let mut nodes = nodes(2);
-    beat(&mut nodes, 1, 0, 0, 120_000);
-    let downs = alone(&mut nodes[0], 121_000, 160_000);
-    let [(ms, Effect::Down { peer, cause: Cause::Silence { phi } })] = downs[..] else { panic!("{downs:?}") };
+    send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
+    let downs = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
+    let [(ms, GossipEffect::Down { peer, cause: DownCause::Silence { phi } })] = downs[..] else {
+        panic!("{downs:?}")
+    };
     // The mean gap is one second, and phi reaches 8 after 18.4 of them.
     assert_eq!((peer, ms), (id(2), 139_000));
     assert!(phi > 8.0 && phi < 8.6, "{phi}");
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
     nodes[1].tick(at(160_000), &mut Vec::new());
     let (_, at_a) = exchange(&mut nodes, 1, 0, at(160_000));
-    assert_eq!(at_a, [Effect::Up { peer: id(2) }]);
+    assert_eq!(at_a, [GossipEffect::Up { peer: id(2) }]);
     // The outage is not sampled, so the next silence is detected just as quickly.
-    let downs = alone(&mut nodes[0], 161_000, 200_000);
-    assert!(matches!(downs[..], [(179_000, Effect::Down { .. })]), "{downs:?}");
+    let downs = tick_in_isolation(&mut nodes[0], 161_000, 200_000);
+    assert!(matches!(downs[..], [(179_000, GossipEffect::Down { .. })]), "{downs:?}");
 }
 
 #[test]
-fn a_relayed_heartbeat_of_a_dead_node_does_not_bring_it_up() {
+fn a_relayed_heartbeat_of_a_dead_node_does_not_mark_it_up() {
     let mut nodes = nodes(3);
-    beat(&mut nodes, 2, 1, 0, 20_000);
+    send_heartbeats(&mut nodes, 2, 1, 0, 20_000);
     // Node 3 is now dead. Node 2 keeps relaying its last heartbeat to node 1.
     for ms in (21_000..60_000).step_by(1_000) {
         let (_, at_a) = exchange(&mut nodes, 1, 0, at(ms));
-        assert!(!at_a.contains(&Effect::Up { peer: id(3) }));
-        alone(&mut nodes[0], ms, ms);
-        alone(&mut nodes[1], ms, ms);
+        assert!(!at_a.contains(&GossipEffect::Up { peer: id(3) }));
+        tick_in_isolation(&mut nodes[0], ms, ms);
+        tick_in_isolation(&mut nodes[1], ms, ms);
     }
     assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
 }
 
 #[test]
-fn a_second_relayed_heartbeat_brings_a_node_up() {
+fn a_second_relayed_heartbeat_marks_a_node_up() {
     let mut nodes = nodes(3);
-    beat(&mut nodes, 2, 1, 0, 5_000);
+    send_heartbeats(&mut nodes, 2, 1, 0, 5_000);
     exchange(&mut nodes, 1, 0, at(5_000));
     assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
-    beat(&mut nodes, 2, 1, 6_000, 6_000);
+    send_heartbeats(&mut nodes, 2, 1, 6_000, 6_000);
     let (_, at_a) = exchange(&mut nodes, 1, 0, at(6_000));
-    assert_eq!(at_a, [Effect::Up { peer: id(3) }]);
+    assert_eq!(at_a, [GossipEffect::Up { peer: id(3) }]);
 }
 
 #[test]
 fn a_first_relayed_heartbeat_is_forgotten_after_a_long_silence() {
     let mut nodes = nodes(3);
-    beat(&mut nodes, 2, 1, 0, 5_000);
+    send_heartbeats(&mut nodes, 2, 1, 0, 5_000);
     exchange(&mut nodes, 1, 0, at(5_000));
-    alone(&mut nodes[0], 6_000, 120_000);
-    beat(&mut nodes, 2, 1, 120_000, 120_000);
+    tick_in_isolation(&mut nodes[0], 6_000, 120_000);
+    send_heartbeats(&mut nodes, 2, 1, 120_000, 120_000);
     exchange(&mut nodes, 1, 0, at(120_000));
     assert_eq!(nodes[0].liveness(id(3)), Liveness::Unknown);
 }
 
 #[test]
-fn evidence_ends_a_silence_and_brings_nobody_up() {
+fn direct_contact_resets_phi_but_does_not_mark_a_peer_up() {
     let mut nodes = nodes(2);
-    nodes[0].heard_from(id(2), START);
+    nodes[0].record_contact(id(2), START);
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Unknown);
-    beat(&mut nodes, 1, 0, 0, 120_000);
-    nodes[0].heard_from(id(2), at(130_000));
-    let downs = alone(&mut nodes[0], 121_000, 160_000);
-    assert!(matches!(downs[..], [(149_000, Effect::Down { .. })]), "{downs:?}");
-    nodes[0].heard_from(id(2), at(161_000));
+    send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
+    nodes[0].record_contact(id(2), at(130_000));
+    let downs = tick_in_isolation(&mut nodes[0], 121_000, 160_000);
+    assert!(matches!(downs[..], [(149_000, GossipEffect::Down { .. })]), "{downs:?}");
+    nodes[0].record_contact(id(2), at(161_000));
     assert_eq!(nodes[0].liveness(id(2)), Liveness::Down);
 }
 
 #[test]
-fn after_a_local_pause_nobody_is_judged_until_they_had_time_to_be_heard() {
+fn after_a_local_pause_no_peer_is_marked_down_early() {
     let mut nodes = nodes(2);
-    beat(&mut nodes, 1, 0, 0, 120_000);
-    assert_eq!(alone(&mut nodes[0], 180_000, 198_000), []);
-    let downs = alone(&mut nodes[0], 199_000, 220_000);
-    assert!(matches!(downs[..], [(199_000, Effect::Down { .. })]), "measured from the end of the pause: {downs:?}");
+    send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
+    assert_eq!(tick_in_isolation(&mut nodes[0], 180_000, 198_000), []);
+    let downs = tick_in_isolation(&mut nodes[0], 199_000, 220_000);
+    assert!(
+        matches!(downs[..], [(199_000, GossipEffect::Down { .. })]),
+        "measured from the end of the pause: {downs:?}"
+    );
 }
 
 #[test]
-fn after_a_local_pause_low_thresholds_wait_too() {
+fn a_local_pause_suspends_detection_even_at_a_low_threshold() {
     let mut nodes = nodes(2);
     nodes[0].set_settings(GossipSettings { phi_threshold: 0.5, ..GossipSettings::default() });
-    beat(&mut nodes, 1, 0, 0, 20_000);
-    let downs = alone(&mut nodes[0], 80_000, 90_000);
-    assert!(matches!(downs[..], [(85_000, Effect::Down { .. })]), "{downs:?}");
+    send_heartbeats(&mut nodes, 1, 0, 0, 20_000);
+    let downs = tick_in_isolation(&mut nodes[0], 80_000, 90_000);
+    assert!(matches!(downs[..], [(85_000, GossipEffect::Down { .. })]), "{downs:?}");
 }
 
 #[test]
-fn a_pause_is_noticed_by_a_message_that_comes_before_the_tick() {
+fn a_pause_is_detected_when_a_message_arrives_before_the_tick() {
     let mut nodes = nodes(2);
-    beat(&mut nodes, 1, 0, 0, 120_000);
+    send_heartbeats(&mut nodes, 1, 0, 0, 120_000);
     nodes[1].tick(at(180_000), &mut Vec::new());
     exchange(&mut nodes, 1, 0, at(180_000));
     // The one-minute pause is not sampled as a gap between node 2's heartbeats.
-    let downs = alone(&mut nodes[0], 180_000, 220_000);
-    assert!(matches!(downs[..], [(199_000, Effect::Down { .. })]), "{downs:?}");
+    let downs = tick_in_isolation(&mut nodes[0], 180_000, 220_000);
+    assert!(matches!(downs[..], [(199_000, GossipEffect::Down { .. })]), "{downs:?}");
 }
 
 #[test]
-fn a_higher_incarnation_replaces_all_that_was_known() {
+fn a_higher_incarnation_replaces_all_earlier_state() {
     let mut nodes = nodes(3);
-    beat(&mut nodes, 1, 0, 0, 10_000);
+    send_heartbeats(&mut nodes, 1, 0, 0, 10_000);
     let old = nodes[1].members.own().digest();
     let topology = topology(1..=3);
     nodes[1] = node(2, 2, &topology, at(11_000));
@@ -311,11 +337,11 @@ fn a_higher_incarnation_replaces_all_that_was_known() {
     let view = nodes[0].peer(id(2), at(11_000)).unwrap();
     assert_eq!(view.heartbeat, Heartbeat { incarnation: 2, counter: 0 });
     assert_eq!(view.version, nodes[1].members.own().entries.version());
-    assert!(view.about.is_some());
+    assert!(view.node_state.is_some());
     // Relayed state of the old incarnation is ignored.
     let delta = Delta { id: id(2), incarnation: 1, after: 0, entries: [].into() };
     let message = GossipMessage {
-        step: Leg::Syn,
+        step: GossipStep::Syn,
         topology: nodes[0].topology,
         digests: vec![old],
         deltas: vec![delta],
@@ -325,13 +351,13 @@ fn a_higher_incarnation_replaces_all_that_was_known() {
 }
 
 #[test]
-fn entries_with_a_gap_before_them_are_not_taken() {
+fn a_delta_that_would_leave_a_version_gap_is_ignored() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 0, 1, START);
     let known = nodes[0].peer(id(2), START).unwrap().version;
-    let entry = |version| Entry { kind: 5, version, value: [1, 0, 0, 0].into() };
+    let entry = |version| GossipEntry { kind: 5, version, value: [1, 0, 0, 0].into() };
     let message = |after: u64| GossipMessage {
-        step: Leg::Ack2,
+        step: GossipStep::Ack2,
         topology: nodes[0].topology,
         digests: Vec::new(),
         deltas: vec![Delta { id: id(2), incarnation: 1, after, entries: [entry(known + 9)].into() }],
@@ -340,27 +366,27 @@ fn entries_with_a_gap_before_them_are_not_taken() {
     deliver(&mut nodes[0], id(2), &with_gap, START);
     assert_eq!(nodes[0].peer(id(2), START).unwrap().version, known);
     deliver(&mut nodes[0], id(2), &without, START);
-    assert_eq!(nodes[0].peer(id(2), START).unwrap().about.unwrap().weight, 1);
+    assert_eq!(nodes[0].peer(id(2), START).unwrap().node_state.unwrap().weight, 1);
 }
 
 #[test]
-fn a_node_that_says_it_stops_is_down_at_once_until_it_starts_again() {
+fn a_node_that_announces_shutdown_is_down_until_it_restarts() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
-    nodes[1].set_about(START, About { is_stopping: true, ..about(2) });
+    nodes[1].set_node_state(START, NodeState { is_stopping: true, ..node_state(2) });
     let (_, at_a) = exchange(&mut nodes, 1, 0, START);
-    assert_eq!(at_a, [Effect::Down { peer: id(2), cause: Cause::Stopping }]);
-    assert_eq!(beat(&mut nodes, 1, 0, 1_000, 10_000), [], "its last heartbeats do not mark it up");
+    assert_eq!(at_a, [GossipEffect::Down { peer: id(2), cause: DownCause::Stopping }]);
+    assert_eq!(send_heartbeats(&mut nodes, 1, 0, 1_000, 10_000), [], "its last heartbeats do not mark it up");
     nodes[1] = node(2, 2, &topology(1..=2), at(11_000));
     let (_, at_a) = exchange(&mut nodes, 1, 0, at(11_000));
-    assert_eq!(at_a, [Effect::Up { peer: id(2) }]);
+    assert_eq!(at_a, [GossipEffect::Up { peer: id(2) }]);
 }
 
 #[test]
-fn what_is_announced_is_known_at_once_without_a_round() {
-    for (about, cause) in [
-        (About { is_stopping: true, ..about(2) }, Cause::Stopping),
-        (About { store: StoreState::Failed, ..about(2) }, Cause::Failed),
+fn an_announcement_does_not_wait_for_a_round() {
+    for (node_state, cause) in [
+        (NodeState { is_stopping: true, ..node_state(2) }, DownCause::Stopping),
+        (NodeState { store: StoreHealth::Failed, ..node_state(2) }, DownCause::Failed),
     ] {
         let mut nodes = nodes(3);
         for from in 0..3 {
@@ -368,34 +394,34 @@ fn what_is_announced_is_known_at_once_without_a_round() {
                 exchange(&mut nodes, from, to, START);
             }
         }
-        let mut told = Vec::new();
-        nodes[1].announce(START, about, &mut told);
-        assert_eq!(told.len(), 2);
-        for effect in told {
-            let Effect::Send { to, message } = effect else { panic!("{effect:?}") };
+        let mut announcements = Vec::new();
+        nodes[1].announce(START, node_state, &mut announcements);
+        assert_eq!(announcements.len(), 2);
+        for effect in announcements {
+            let GossipEffect::Send { to, message } = effect else { panic!("{effect:?}") };
             let at = usize::try_from(to.0).unwrap() - 1;
-            let (answer, effects) = deliver(&mut nodes[at], id(2), &message, START);
-            assert_eq!(answer, None);
-            assert_eq!(effects, [Effect::Down { peer: id(2), cause }]);
+            let (response, effects) = deliver(&mut nodes[at], id(2), &message, START);
+            assert_eq!(response, None);
+            assert_eq!(effects, [GossipEffect::Down { peer: id(2), cause }]);
         }
     }
 }
 
 #[test]
-fn a_node_whose_disk_is_full_lives_and_is_known_to_take_nothing() {
+fn a_node_with_a_full_disk_stays_up_and_is_reported_as_full() {
     let mut nodes = nodes(2);
     exchange(&mut nodes, 1, 0, START);
-    for (store, has_room) in [(StoreState::Full, false), (StoreState::Well, true)] {
-        nodes[1].set_about(START, About { store, ..about(2) });
+    for (store, has_free_space) in [(StoreHealth::Full, false), (StoreHealth::Healthy, true)] {
+        nodes[1].set_node_state(START, NodeState { store, ..node_state(2) });
         let (_, at_a) = exchange(&mut nodes, 1, 0, START);
-        assert_eq!(at_a, [Effect::Room { peer: id(2), has_room }]);
+        assert_eq!(at_a, [GossipEffect::DiskSpace { peer: id(2), has_free_space }]);
         assert_eq!(nodes[0].liveness(id(2)), Liveness::Up);
         assert_eq!(exchange(&mut nodes, 1, 0, START).1, [], "the change is reported only once");
     }
 }
 
 #[test]
-fn the_document_goes_to_those_that_differ_and_are_not_ahead() {
+fn the_topology_is_sent_to_peers_that_differ_and_are_not_ahead() {
     let ids = 1..=6u64;
     let mut nodes = nodes(6);
     let mut newer = topology(ids);
@@ -403,8 +429,8 @@ fn the_document_goes_to_those_that_differ_and_are_not_ahead() {
     nodes[0].set_topology(START, &newer);
     // Node 1 sends its topology to peers that are behind, whichever side starts the exchange.
     let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
-    assert!(at_a.contains(&Effect::SendTopology { to: id(2) }));
-    assert!(!at_b.iter().any(|effect| matches!(effect, Effect::SendTopology { .. })));
+    assert!(at_a.contains(&GossipEffect::SendTopology { to: id(2) }));
+    assert!(!at_b.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
     // It is sent at most once per peer and round, and to at most three peers.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
@@ -413,48 +439,48 @@ fn the_document_goes_to_those_that_differ_and_are_not_ahead() {
     assert_eq!(nodes[0].sent_topology, [id(2), id(3), id(4)]);
     tick(&mut nodes, 0, START);
     let (_, at_a) = exchange(&mut nodes, 5, 0, START);
-    assert_eq!(at_a, [Effect::SendTopology { to: id(6) }]);
+    assert_eq!(at_a, [GossipEffect::SendTopology { to: id(6) }]);
     nodes[5].set_topology(START, &newer);
     tick(&mut nodes, 0, at(1_000));
     let (at_b, at_a) = exchange(&mut nodes, 5, 0, at(1_000));
     assert_eq!((at_a, at_b), (vec![], vec![]));
     assert_eq!(
-        nodes[0].peer(id(6), START).unwrap().about.unwrap().topology,
-        TopologyMark { epoch: 2, digest: newer.digest() }
+        nodes[0].peer(id(6), START).unwrap().node_state.unwrap().topology,
+        TopologyFingerprint { epoch: 2, digest: newer.digest() }
     );
 }
 
 #[test]
-fn documents_of_one_epoch_cross() {
+fn different_topologies_of_one_epoch_are_sent_both_ways() {
     let mut nodes = nodes(2);
     let mut other = topology(1..=2);
-    other.raise_horizon(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
+    other.raise_flush_version(0, gyre_storage::Version { hlc: gyre_storage::Hlc(1), node: 1 });
     nodes[1].set_topology(START, &other);
     let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
-    assert!(at_a.contains(&Effect::SendTopology { to: id(2) }));
-    assert!(at_b.contains(&Effect::SendTopology { to: id(1) }));
+    assert!(at_a.contains(&GossipEffect::SendTopology { to: id(2) }));
+    assert!(at_b.contains(&GossipEffect::SendTopology { to: id(1) }));
 }
 
 #[test]
-fn a_process_that_becomes_a_later_incarnation_is_heard_again() {
+fn a_process_that_raises_its_incarnation_is_accepted_again() {
     let topology = topology(1..=2);
     let mut nodes = vec![node(1, 1, &topology, START), node(2, 1, &topology, START)];
-    let mut copies = vec![node(1, 5, &topology, START), nodes[1].clone()];
-    exchange(&mut copies, 0, 1, START);
-    nodes[1] = copies.remove(1);
-    let heard = |nodes: &[Gossip]| nodes[1].peer(id(1), START).unwrap().heartbeat.incarnation;
+    let mut duplicates = vec![node(1, 5, &topology, START), nodes[1].clone()];
+    exchange(&mut duplicates, 0, 1, START);
+    nodes[1] = duplicates.remove(1);
+    let known_incarnation = |nodes: &[Gossip]| nodes[1].peer(id(1), START).unwrap().heartbeat.incarnation;
     exchange(&mut nodes, 0, 1, START);
-    assert_eq!(heard(&nodes), 5, "the other process had a higher incarnation");
+    assert_eq!(known_incarnation(&nodes), 5, "the other process had a higher incarnation");
     nodes[0].set_incarnation(7);
     nodes[0].set_incarnation(2);
     tick(&mut nodes, 0, at(1_000));
     exchange(&mut nodes, 0, 1, START);
-    assert_eq!(heard(&nodes), 7);
-    assert!(nodes[1].peer(id(1), START).unwrap().about.is_some(), "its state has arrived too");
+    assert_eq!(known_incarnation(&nodes), 7);
+    assert!(nodes[1].peer(id(1), START).unwrap().node_state.is_some(), "its state has arrived too");
 }
 
 #[test]
-fn who_is_no_member_is_ignored_and_who_leaves_is_forgotten() {
+fn non_members_are_ignored_and_departed_members_are_dropped() {
     let mut nodes = nodes(3);
     nodes[0].set_topology(START, &topology([1, 3]));
     exchange(&mut nodes, 1, 0, START);
@@ -463,7 +489,7 @@ fn who_is_no_member_is_ignored_and_who_leaves_is_forgotten() {
     assert_eq!(nodes[0].peers(START).map(|view| view.id).collect::<Vec<_>>(), [id(3)]);
     let mut left = topology(1..=3);
     left.plan.layout.owners.remove(&id(1));
-    assert!(left.order(id(1), gyre_storage::Version::ZERO, Order::Leave { is_dead: false }));
+    assert!(left.set_directive(id(1), gyre_storage::Version::ZERO, Directive::Leave { is_dead: false }));
     assert_eq!(nodes[1].liveness(id(1)), Liveness::Up);
     nodes[1].set_topology(START, &left);
     assert_eq!(nodes[1].peer(id(1), START), None);
@@ -472,14 +498,14 @@ fn who_is_no_member_is_ignored_and_who_leaves_is_forgotten() {
 }
 
 #[test]
-fn a_round_takes_three_live_peers_and_now_and_then_one_that_is_down() {
+fn a_round_contacts_three_live_peers_and_sometimes_a_down_peer() {
     let mut nodes = nodes(12);
     for peer in 1..9 {
-        beat(&mut nodes, peer, 0, 0, 0);
+        send_heartbeats(&mut nodes, peer, 0, 0, 0);
     }
     let (mut live, mut down, mut rounds) = (0, 0, 0);
     for ms in (1_000..=2_000_000).step_by(1_000) {
-        (1..9).for_each(|peer| nodes[0].heard_from(id(peer + 1), at(ms)));
+        (1..9).for_each(|peer| nodes[0].record_contact(id(peer + 1), at(ms)));
         let (messages, others) = tick(&mut nodes, 0, at(ms));
         assert_eq!(others, []);
         let to: std::collections::BTreeSet<NodeId> = messages.iter().map(|(to, _)| *to).collect();
@@ -494,25 +520,25 @@ fn a_round_takes_three_live_peers_and_now_and_then_one_that_is_down() {
 }
 
 #[test]
-fn a_node_alone_tries_as_many_as_it_would_talk_to() {
+fn down_peers_fill_the_fan_out_if_none_is_up() {
     let mut nodes = nodes(12);
     assert_eq!(tick(&mut nodes, 0, START).0.len(), 3);
 }
 
 #[test]
-fn seeds_are_asked_though_no_document_names_them() {
+fn seeds_are_contacted_even_if_not_in_the_topology() {
     let mut nodes = nodes(8);
     nodes[0].set_seeds([id(1), id(99)]);
-    let asked = (0..1_000u64)
+    let contacted = (0..1_000u64)
         .map(|round| tick(&mut nodes, 0, at(round * 1_000)).0)
         .filter(|messages| messages.iter().any(|(to, _)| *to == id(99)));
     // The probability is one seed in seven peers.
-    let asked = asked.count();
-    assert!((100..190).contains(&asked), "{asked}");
+    let contacted = contacted.count();
+    assert!((100..190).contains(&contacted), "{contacted}");
 }
 
 #[test]
-fn ticks_that_come_too_often_do_not_make_rounds() {
+fn early_ticks_do_not_start_extra_rounds() {
     let mut nodes = nodes(4);
     let rounds = (0..100u64).filter(|tenth| !tick(&mut nodes, 0, at(tenth * 100)).0.is_empty()).count();
     assert_eq!(rounds, 10);
@@ -522,7 +548,7 @@ fn ticks_that_come_too_often_do_not_make_rounds() {
 }
 
 #[test]
-fn what_a_message_from_oneself_says_is_ignored() {
+fn a_message_from_the_node_itself_is_ignored() {
     let mut nodes = nodes(2);
     let syn = nodes[0].syn();
     assert_eq!(deliver(&mut nodes[0], id(1), &syn, START), (None, vec![]));

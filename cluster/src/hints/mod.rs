@@ -45,13 +45,13 @@ pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
 /// Hints read per page.
-const PAGE: usize = 256;
+const PAGE_HINTS: usize = 256;
 /// Hints deleted per batch.
 const DROP_BATCH: usize = 64;
 /// The bucket holds one second's tokens divided by this, which limits the burst after a pause.
-const BURST_SHARE: u64 = 10;
+const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an expiry pass.
-const EXPIRY_STEP: usize = 1_000;
+const EXPIRY_STEP_HINTS: usize = 1_000;
 /// Default delay before rows held as a fallback are replayed: twice the default request timeout.
 pub const SETTLE_DEFAULT: Duration = Duration::from_secs(10);
 /// How often the hint sequence number is sampled during that delay.
@@ -92,18 +92,18 @@ impl ReplayConfig {
 
 /// A hint whose target has acknowledged the record.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Replayed {
+pub struct DeliveredHint {
     /// The hint.
     pub hint: Hint,
     /// Rows to delete locally after the hint, because this node is not a replica of the key.
-    pub forget: Option<Record>,
+    pub to_delete: Option<Record>,
 }
 
 /// An action for the shell to perform.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+pub enum ReplayEffect {
     /// Read a page of `target`'s hints ([`Store::hints_page`](gyre_storage::Store::hints_page)). Pass the
-    /// result to [`Replay::page`].
+    /// result to [`Replay::on_page`].
     ReadPage {
         /// The node that the hints are for.
         target: NodeId,
@@ -112,7 +112,7 @@ pub enum Effect {
         /// Maximum number of hints.
         limit: usize,
     },
-    /// Send the record of the hinted key to `target`. Pass the result to [`Replay::answered`].
+    /// Send the record of the hinted key to `target`. Pass the result to [`Replay::on_response`].
     Replay {
         /// The recipient.
         target: NodeId,
@@ -120,13 +120,13 @@ pub enum Effect {
         hint: Hint,
     },
     /// Delete these hints ([`Store::drop_hints`](gyre_storage::Store::drop_hints)), then any records in
-    /// [`Replayed::forget`] ([`Store::forget`](gyre_storage::Store::forget)). Call [`Replay::dropped`]
+    /// [`DeliveredHint::to_delete`] ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). Call [`Replay::on_dropped`]
     /// afterward.
     Drop {
         /// The node that the hints are for.
         target: NodeId,
         /// The acknowledged hints.
-        replayed: Vec<Replayed>,
+        replayed: Vec<DeliveredHint>,
     },
     /// Stop storing hints for a node that has been down for longer than the hint window
     /// ([`Store::close_hints`](gyre_storage::Store::close_hints)).
@@ -140,7 +140,7 @@ pub enum Effect {
         target: NodeId,
     },
     /// Run a step of a pass that deletes hints that are too old or whose target has left the ring
-    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to [`Replay::expired`].
+    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to [`Replay::on_expiry_step`].
     Expire {
         /// The position of the pass.
         pass: ExpiryPass,
@@ -153,7 +153,7 @@ pub enum Effect {
 
 /// The replay status of one target, as shown by `gyre hints`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct TargetStatus {
+pub struct HintTargetStatus {
     /// The node that missed the rows.
     pub target: NodeId,
     /// Whether this node considers the target up.
@@ -181,21 +181,21 @@ pub struct Replay {
     ring: Arc<Ring>,
     targets: BTreeMap<NodeId, Target>,
     /// The target served last, for round-robin.
-    served: NodeId,
+    last_served: NodeId,
     /// Bucket level; one key costs [`TOKEN`].
     tokens: u64,
-    filled_at: MonoMicros,
+    refilled_at: MonoMicros,
     started: MonoMicros,
     /// Samples of the next hint sequence number, with their times, oldest first.
-    stamps: VecDeque<(MonoMicros, u64)>,
+    sequence_samples: VecDeque<(MonoMicros, u64)>,
     /// Hints with lower sequence numbers have settled.
     settled_below: u64,
-    expiry: Expiry,
+    expiry: ExpiryState,
 }
 
 /// State of the hint expiry pass.
 #[derive(Debug)]
-enum Expiry {
+enum ExpiryState {
     /// No pass starts before this time.
     Idle(MonoMicros),
     /// The next step is due.
@@ -212,13 +212,13 @@ impl Replay {
             config,
             ring,
             targets: BTreeMap::new(),
-            served: NodeId(0),
+            last_served: NodeId(0),
             tokens: 0,
-            filled_at: now,
+            refilled_at: now,
             started: now,
-            stamps: VecDeque::new(),
+            sequence_samples: VecDeque::new(),
             settled_below: 0,
-            expiry: Expiry::Idle(now),
+            expiry: ExpiryState::Idle(now),
         }
     }
 
@@ -254,15 +254,15 @@ impl Replay {
 
     /// Advances replay as far as the rate limit and outstanding results allow. `stats` comes from
     /// [`Store::hint_stats`](gyre_storage::Store::hint_stats).
-    pub fn step(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<Effect>) {
-        self.fill(now.mono);
-        self.note_stamp(now.mono, stats);
+    pub fn step(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
+        self.refill(now.mono);
+        self.sample_sequence(now.mono, stats);
         for stat in stats {
             self.target(NodeId(stat.target));
         }
         for (node, target) in &mut self.targets {
             let keys = stats.iter().find(|stat| stat.target == node.0).map_or(0, |stat| stat.keys);
-            target.note(now.mono, keys);
+            target.update_stats(now.mono, keys);
             target.close_or_open(now.mono, self.config.window, *node, effects);
         }
         self.serve(now.mono, effects);
@@ -272,45 +272,46 @@ impl Replay {
     /// The maximum delay before the next [`step`](Replay::step). Stepping earlier is harmless.
     #[must_use]
     pub fn wait(&self) -> Duration {
-        let is_busy = self.targets.values().any(Target::is_busy) || !matches!(self.expiry, Expiry::Idle(_));
+        let is_busy =
+            self.targets.values().any(Target::is_busy) || !matches!(self.expiry, ExpiryState::Idle(_));
         if is_busy { WAIT_BUSY } else { WAIT_IDLE }
     }
 
     /// Handles a page of hints; `None` if the read failed.
-    pub fn page(&mut self, now: MonoMicros, target: NodeId, hints: Option<Vec<Hint>>) {
-        self.target(target).page(now, hints, PAGE);
+    pub fn on_page(&mut self, now: MonoMicros, target: NodeId, hints: Option<Vec<Hint>>) {
+        self.target(target).on_page(now, hints, PAGE_HINTS);
     }
 
     /// Handles the result of a replay. `record` is the record that `target` acknowledged, or `None` if it did
     /// not.
-    pub fn answered(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
+    pub fn on_response(&mut self, now: MonoMicros, target: NodeId, hint: Hint, record: Option<Record>) {
         let replayed = record.map(|record| {
-            let forget = self.may_forget(&hint, &record).then_some(record);
-            Replayed { hint, forget }
+            let to_delete = self.may_delete(&hint, &record).then_some(record);
+            DeliveredHint { hint, to_delete }
         });
-        self.target(target).answered(now, replayed);
+        self.target(target).on_response(now, replayed);
     }
 
-    /// Handles the completion of [`Effect::Drop`]. If the deletion failed, the hints are replayed again.
-    pub fn dropped(&mut self, target: NodeId) {
-        self.target(target).dropped();
+    /// Handles the completion of [`ReplayEffect::Drop`]. If the deletion failed, the hints are replayed again.
+    pub fn on_dropped(&mut self, target: NodeId) {
+        self.target(target).on_dropped();
     }
 
     /// Handles a step of the expiry pass. `pass` is `None` if the pass is complete or the store failed.
-    pub fn expired(&mut self, now: MonoMicros, pass: Option<ExpiryPass>) {
+    pub fn on_expiry_step(&mut self, now: MonoMicros, pass: Option<ExpiryPass>) {
         self.expiry = match pass {
-            Some(pass) => Expiry::Due(pass),
-            None => Expiry::Idle(now + EXPIRY_PAUSE),
+            Some(pass) => ExpiryState::Due(pass),
+            None => ExpiryState::Idle(now + EXPIRY_PAUSE),
         };
     }
 
     /// The backlog and replay rate of each target.
     #[must_use]
-    pub fn status(&self, now: Now, stats: &[HintStats]) -> Vec<TargetStatus> {
+    pub fn status(&self, now: Now, stats: &[HintStats]) -> Vec<HintTargetStatus> {
         let status = |stat: &HintStats| {
             let node = NodeId(stat.target);
             let target = self.targets.get(&node);
-            TargetStatus {
+            HintTargetStatus {
                 target: node,
                 is_up: target.is_some_and(Target::is_up),
                 keys: stat.keys,
@@ -326,89 +327,91 @@ impl Replay {
     }
 
     /// Whether the record may be deleted: this node was only a fallback, and has no counter or sibling cell in it.
-    fn may_forget(&self, hint: &Hint, record: &Record) -> bool {
+    fn may_delete(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
-        let is_foreign = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());
-        is_foreign && !record.is_absent() && !has_own_cell(record, |other| is_same_process(actor, other))
+        let is_fallback = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());
+        is_fallback && !record.is_absent() && !has_own_cell(record, |other| is_same_process(actor, other))
     }
 
     /// Samples the hint sequence number periodically, and advances `settled_below` to the newest sample that
     /// is old enough.
-    fn note_stamp(&mut self, now: MonoMicros, stats: &[HintStats]) {
-        let Some(stamp) = stats.iter().map(|stat| stat.next_stamp).max() else { return };
+    fn sample_sequence(&mut self, now: MonoMicros, stats: &[HintStats]) {
+        let Some(sequence) = stats.iter().map(|stat| stat.next_sequence).max() else { return };
         let every = self.config.settle / SETTLE_SAMPLES;
-        if self.stamps.back().is_none_or(|(at, _)| now.since(*at) >= every) {
-            self.stamps.push_back((now, stamp));
+        if self.sequence_samples.back().is_none_or(|(at, _)| now.since(*at) >= every) {
+            self.sequence_samples.push_back((now, sequence));
         }
-        while let Some(&(at, stamp)) = self.stamps.front()
+        while let Some(&(at, sequence)) = self.sequence_samples.front()
             && now.since(at) >= self.config.settle
         {
-            self.settled_below = stamp;
-            self.stamps.pop_front();
+            self.settled_below = sequence;
+            self.sequence_samples.pop_front();
         }
     }
 
-    fn fill(&mut self, now: MonoMicros) {
+    fn refill(&mut self, now: MonoMicros) {
         let rate = u64::from(self.config.rate.max(1));
-        let most = (rate / BURST_SHARE).max(1) * TOKEN;
-        let gained = now.micros_since(self.filled_at).saturating_mul(rate);
-        self.tokens = self.tokens.saturating_add(gained).min(most);
-        self.filled_at = self.filled_at.max(now);
+        let capacity = (rate / BURST_DIVISOR).max(1) * TOKEN;
+        let gained = now.micros_since(self.refilled_at).saturating_mul(rate);
+        self.tokens = self.tokens.saturating_add(gained).min(capacity);
+        self.refilled_at = self.refilled_at.max(now);
         let others = (self.ring.members().len() as u64).saturating_sub(1).max(1);
         for target in self.targets.values_mut() {
-            target.fill(gained / others, (most / others).max(TOKEN));
+            target.refill(gained / others, (capacity / others).max(TOKEN));
         }
     }
 
     /// Serves the targets round-robin, one key at a time, while tokens remain.
-    fn serve(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
+    fn serve(&mut self, now: MonoMicros, effects: &mut Vec<ReplayEffect>) {
         for (&node, target) in &mut self.targets {
-            target.read_on(now, node, PAGE, effects);
+            target.request_next_page(now, node, PAGE_HINTS, effects);
         }
-        let served = self.served;
-        let mut turn: Vec<NodeId> =
+        let last_served = self.last_served;
+        let mut queue: Vec<NodeId> =
             self.targets.iter().filter(|(_, target)| target.has_queued()).map(|(node, _)| *node).collect();
-        turn.sort_by_key(|node| *node <= served);
+        queue.sort_by_key(|node| *node <= last_served);
         let (ring, node, settled_below) = (&self.ring, self.config.node, self.settled_below);
-        let may_go = |hint: &Hint| hint.stamp < settled_below || ring.is_replica(node, hint.key().slot());
-        while self.tokens >= TOKEN && !turn.is_empty() {
-            turn.retain(|&node| {
+        let is_eligible =
+            |hint: &Hint| hint.sequence < settled_below || ring.is_replica(node, hint.key().slot());
+        while self.tokens >= TOKEN && !queue.is_empty() {
+            queue.retain(|&node| {
                 if self.tokens < TOKEN {
                     return true;
                 }
-                let next = self.targets.get_mut(&node).and_then(|target| target.next(now, may_go));
+                let next = self.targets.get_mut(&node).and_then(|target| target.next(now, is_eligible));
                 let Some(hint) = next else { return false };
                 self.tokens -= TOKEN;
-                self.served = node;
-                effects.push(Effect::Replay { target: node, hint });
+                self.last_served = node;
+                effects.push(ReplayEffect::Replay { target: node, hint });
                 true
             });
         }
         for (&node, target) in &mut self.targets {
-            target.drop_on(node, DROP_BATCH, effects);
+            target.request_deletion(node, DROP_BATCH, effects);
         }
     }
 
     /// Deletes hints that are too old, or whose target no longer owns any slot. Anti-entropy brings the
     /// current owners up to date.
-    fn expire(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<Effect>) {
-        let is_gone =
+    fn expire(&mut self, now: Now, stats: &[HintStats], effects: &mut Vec<ReplayEffect>) {
+        let has_left =
             |stat: &&HintStats| !self.ring.members().is_empty() && !self.ring.contains(NodeId(stat.target));
-        let gone: BTreeSet<u64> = stats.iter().filter(is_gone).map(|stat| stat.target).collect();
+        let departed: BTreeSet<u64> = stats.iter().filter(has_left).map(|stat| stat.target).collect();
         let window_ms = u64::try_from(self.config.window.as_millis()).unwrap_or(u64::MAX);
         let before = Hlc::from_millis(now.wall.0.saturating_sub(window_ms));
-        let pass = match std::mem::replace(&mut self.expiry, Expiry::Running) {
-            Expiry::Idle(at)
-                if now.mono >= at && (!gone.is_empty() || stats.iter().any(|stat| stat.oldest < before)) =>
+        let pass = match std::mem::replace(&mut self.expiry, ExpiryState::Running) {
+            ExpiryState::Idle(at)
+                if now.mono >= at
+                    && (!departed.is_empty() || stats.iter().any(|stat| stat.oldest < before)) =>
             {
-                ExpiryPass::without(gone)
+                ExpiryPass::with_departed(departed)
             }
-            Expiry::Due(pass) => pass,
+            ExpiryState::Due(pass) => pass,
             other => {
                 self.expiry = other;
                 return;
             }
         };
-        effects.push(Effect::Expire { pass, before, limit: EXPIRY_STEP });
+        effects.push(ReplayEffect::Expire { pass, before, limit: EXPIRY_STEP_HINTS });
     }
 }

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use gyre_storage::Hint;
 
-use super::{Effect, Replayed, TOKEN};
+use super::{DeliveredHint, ReplayEffect, TOKEN};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Maximum number of records in flight to a target.
 const IN_FLIGHT_MAX: usize = 32;
 /// Backoff after a target's first failure; it doubles with each further failure.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Delay before skipped hints are retried.
-const PASSED_OVER_PAUSE: Duration = Duration::from_millis(200);
+const SKIPPED_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The window over which the rate is measured.
-const RATE_SPAN: Duration = Duration::from_secs(1);
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The state of one target.
 #[derive(Debug)]
@@ -37,13 +37,13 @@ pub(super) struct Target {
     /// Level of this target's own token bucket.
     tokens: u64,
     /// Acknowledged hints that have yet to be deleted.
-    done: Vec<Replayed>,
+    acknowledged: Vec<DeliveredHint>,
     is_dropping: bool,
     paused_until: MonoMicros,
     failures: u32,
     replayed: u64,
     measured_at: MonoMicros,
-    measured: u64,
+    replayed_at_last_sample: u64,
     rate: u64,
 }
 
@@ -60,13 +60,13 @@ impl Target {
             is_reading: false,
             in_flight: 0,
             tokens: 0,
-            done: Vec::new(),
+            acknowledged: Vec::new(),
             is_dropping: false,
             paused_until: started,
             failures: 0,
             replayed: 0,
             measured_at: started,
-            measured: 0,
+            replayed_at_last_sample: 0,
             rate: 0,
         }
     }
@@ -93,7 +93,7 @@ impl Target {
 
     /// The recent replay rate, in keys per second.
     pub(super) fn rate(&self, now: MonoMicros) -> u64 {
-        if now.since(self.measured_at) > RATE_SPAN * 2 { 0 } else { self.rate }
+        if now.since(self.measured_at) > RATE_WINDOW * 2 { 0 } else { self.rate }
     }
 
     /// Whether work for this target is pending or in progress.
@@ -110,17 +110,18 @@ impl Target {
         if self.is_up {
             self.is_up = false;
             self.down_since = now;
-            self.give_page_back();
+            self.rewind_page();
         }
     }
 
     /// Updates the hint count and the measured rate.
-    pub(super) fn note(&mut self, now: MonoMicros, keys: u64) {
+    pub(super) fn update_stats(&mut self, now: MonoMicros, keys: u64) {
         self.keys = keys;
         let elapsed = now.micros_since(self.measured_at);
-        if now.since(self.measured_at) >= RATE_SPAN {
-            self.rate = (self.replayed - self.measured).saturating_mul(1_000_000) / elapsed.max(1);
-            (self.measured_at, self.measured) = (now, self.replayed);
+        if now.since(self.measured_at) >= RATE_WINDOW {
+            self.rate =
+                (self.replayed - self.replayed_at_last_sample).saturating_mul(1_000_000) / elapsed.max(1);
+            (self.measured_at, self.replayed_at_last_sample) = (now, self.replayed);
         }
     }
 
@@ -130,22 +131,22 @@ impl Target {
         now: MonoMicros,
         window: Duration,
         node: NodeId,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<ReplayEffect>,
     ) {
-        let is_gone = !self.is_up && now.since(self.down_since) >= window;
-        if is_gone != self.is_closed {
-            self.is_closed = is_gone;
-            effects.push(if is_gone {
-                Effect::Close { target: node }
+        let is_past_window = !self.is_up && now.since(self.down_since) >= window;
+        if is_past_window != self.is_closed {
+            self.is_closed = is_past_window;
+            effects.push(if is_past_window {
+                ReplayEffect::Close { target: node }
             } else {
-                Effect::Open { target: node }
+                ReplayEffect::Open { target: node }
             });
         }
     }
 
     /// Adds `gained` tokens, up to a level of `capacity`.
-    pub(super) fn fill(&mut self, gained: u64, most: u64) {
-        self.tokens = self.tokens.saturating_add(gained).min(most);
+    pub(super) fn refill(&mut self, gained: u64, capacity: u64) {
+        self.tokens = self.tokens.saturating_add(gained).min(capacity);
     }
 
     fn is_ready(&self, now: MonoMicros) -> bool {
@@ -153,23 +154,29 @@ impl Target {
     }
 
     /// Requests the next page once the current one is fully acknowledged and deleted.
-    pub(super) fn read_on(&mut self, now: MonoMicros, node: NodeId, limit: usize, effects: &mut Vec<Effect>) {
-        let is_through = self.queue.is_empty() && self.in_flight == 0 && self.done.is_empty();
-        if self.keys == 0 || !self.is_ready(now) || !is_through || self.is_reading || self.is_dropping {
+    pub(super) fn request_next_page(
+        &mut self,
+        now: MonoMicros,
+        node: NodeId,
+        limit: usize,
+        effects: &mut Vec<ReplayEffect>,
+    ) {
+        let is_page_done = self.queue.is_empty() && self.in_flight == 0 && self.acknowledged.is_empty();
+        if self.keys == 0 || !self.is_ready(now) || !is_page_done || self.is_reading || self.is_dropping {
             return;
         }
         self.is_reading = true;
         self.page_after = self.next_after.clone();
-        effects.push(Effect::ReadPage { target: node, after: self.page_after.clone(), limit });
+        effects.push(ReplayEffect::ReadPage { target: node, after: self.page_after.clone(), limit });
     }
 
-    pub(super) fn page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
+    pub(super) fn on_page(&mut self, now: MonoMicros, hints: Option<Vec<Hint>>, limit: usize) {
         self.is_reading = false;
-        let Some(hints) = hints else { return self.pause(now) };
+        let Some(hints) = hints else { return self.back_off(now) };
         // Hints inserted behind the cursor in the meantime are found by the next pass.
         self.next_after = hints.last().filter(|_| hints.len() >= limit).cloned();
         if hints.is_empty() && self.page_after.is_none() {
-            self.paused_until = now + PAUSE_MIN;
+            self.paused_until = now + BACKOFF_MIN;
         }
         if self.is_up {
             self.queue = hints.into();
@@ -179,61 +186,69 @@ impl Target {
     }
 
     /// Returns the next hint to replay. Hints that `is_eligible` rejects are skipped until a later pass.
-    pub(super) fn next(&mut self, now: MonoMicros, may_go: impl Fn(&Hint) -> bool) -> Option<Hint> {
+    pub(super) fn next(&mut self, now: MonoMicros, is_eligible: impl Fn(&Hint) -> bool) -> Option<Hint> {
         if !self.is_ready(now) || self.in_flight >= IN_FLIGHT_MAX || self.tokens < TOKEN {
             return None;
         }
         while let Some(hint) = self.queue.pop_front() {
-            if may_go(&hint) {
+            if is_eligible(&hint) {
                 self.tokens -= TOKEN;
                 self.in_flight += 1;
                 return Some(hint);
             }
             if self.queue.is_empty() && self.in_flight == 0 {
-                self.paused_until = now + PASSED_OVER_PAUSE;
+                self.paused_until = now + SKIPPED_RETRY_DELAY;
             }
         }
         None
     }
 
-    pub(super) fn answered(&mut self, now: MonoMicros, replayed: Option<Replayed>) {
+    pub(super) fn on_response(&mut self, now: MonoMicros, replayed: Option<DeliveredHint>) {
         self.in_flight = self.in_flight.saturating_sub(1);
         match replayed {
             Some(replayed) => {
                 self.failures = 0;
                 self.replayed += 1;
-                self.done.push(replayed);
+                self.acknowledged.push(replayed);
             }
-            None => self.pause(now),
+            None => self.back_off(now),
         }
     }
 
     /// Requests deletion of the acknowledged hints once there are `batch_size`, or at the end of a page.
-    pub(super) fn drop_on(&mut self, node: NodeId, enough: usize, effects: &mut Vec<Effect>) {
+    pub(super) fn request_deletion(
+        &mut self,
+        node: NodeId,
+        batch_size: usize,
+        effects: &mut Vec<ReplayEffect>,
+    ) {
         let is_last = self.queue.is_empty() && self.in_flight == 0;
-        if self.is_dropping || self.done.is_empty() || (self.done.len() < enough && !is_last) {
+        if self.is_dropping
+            || self.acknowledged.is_empty()
+            || (self.acknowledged.len() < batch_size && !is_last)
+        {
             return;
         }
         self.is_dropping = true;
-        effects.push(Effect::Drop { target: node, replayed: std::mem::take(&mut self.done) });
+        effects.push(ReplayEffect::Drop { target: node, replayed: std::mem::take(&mut self.acknowledged) });
     }
 
-    pub(super) fn dropped(&mut self) {
+    pub(super) fn on_dropped(&mut self) {
         self.is_dropping = false;
     }
 
     /// Backs off after a failure. The page is then read again, without the hints that were acknowledged.
-    fn pause(&mut self, now: MonoMicros) {
-        let pause = PAUSE_MIN.saturating_mul(1 << self.failures.min(10)).min(PAUSE_MAX);
+    fn back_off(&mut self, now: MonoMicros) {
+        let backoff = BACKOFF_MIN.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
         // Only the first failure of a burst counts.
         if now >= self.paused_until {
             self.failures = self.failures.saturating_add(1);
-            self.paused_until = now + pause;
+            self.paused_until = now + backoff;
         }
-        self.give_page_back();
+        self.rewind_page();
     }
 
-    fn give_page_back(&mut self) {
+    fn rewind_page(&mut self) {
         self.queue.clear();
         self.next_after = self.page_after.clone();
     }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use gyre_storage::{Body, Cell, Hint, HintStats, Hlc, KeyRef, Record, Row, Store, UnixMillis, Version};
 use proptest::prelude::*;
 
-use super::{Effect, REPLAY_RATE_DEFAULT, Replay, ReplayConfig, Replayed};
+use super::{DeliveredHint, REPLAY_RATE_DEFAULT, Replay, ReplayConfig, ReplayEffect};
 use crate::node::NodeId;
 use crate::ring::{Ring, RingMember};
 use crate::time::{MonoMicros, Now};
 
-const HERE: NodeId = NodeId(1);
+const LOCAL: NodeId = NodeId(1);
 const ACTOR: u64 = 11;
 const WALL: u64 = 100_000_000;
 
@@ -26,7 +26,7 @@ fn keys(nodes: u64, is_replica: bool) -> impl Iterator<Item = String> {
     let ring = ring(nodes);
     (0..)
         .map(|n| format!("key-{n}"))
-        .filter(move |key| ring.is_replica(HERE, KeyRef::new(0, key.as_bytes()).slot()) == is_replica)
+        .filter(move |key| ring.is_replica(LOCAL, KeyRef::new(0, key.as_bytes()).slot()) == is_replica)
 }
 
 fn version(hlc: u64) -> Version {
@@ -38,28 +38,28 @@ struct World {
     handoff: Replay,
     store: Store,
     now: Now,
-    held: BTreeMap<NodeId, BTreeMap<Vec<u8>, Record>>,
+    received: BTreeMap<NodeId, BTreeMap<Vec<u8>, Record>>,
     /// Replays in flight.
-    open: Vec<(NodeId, Hint)>,
-    other: Vec<Effect>,
+    in_flight: Vec<(NodeId, Hint)>,
+    other_effects: Vec<ReplayEffect>,
     page_limit: usize,
 }
 
 impl World {
     fn new(nodes: u64) -> World {
-        World::settling(nodes, Duration::ZERO)
+        World::with_settle_delay(nodes, Duration::ZERO)
     }
 
-    fn settling(nodes: u64, settle: Duration) -> World {
+    fn with_settle_delay(nodes: u64, settle: Duration) -> World {
         let now = Now { mono: MonoMicros(5_000_000), wall: UnixMillis(WALL) };
-        let config = ReplayConfig { settle, ..ReplayConfig::new(HERE, ACTOR) };
+        let config = ReplayConfig { settle, ..ReplayConfig::new(LOCAL, ACTOR) };
         World {
             handoff: Replay::new(config, ring(nodes), now.mono),
             store: Store::in_memory(),
             now,
-            held: BTreeMap::new(),
-            open: Vec::new(),
-            other: Vec::new(),
+            received: BTreeMap::new(),
+            in_flight: Vec::new(),
+            other_effects: Vec::new(),
             page_limit: usize::MAX,
         }
     }
@@ -93,48 +93,48 @@ impl World {
         }
     }
 
-    fn perform(&mut self, effect: Effect) {
+    fn perform(&mut self, effect: ReplayEffect) {
         match effect {
-            Effect::ReadPage { target, after, limit } => {
+            ReplayEffect::ReadPage { target, after, limit } => {
                 let limit = limit.min(self.page_limit);
                 let page = self.store.hints_page(target.0, after.as_ref(), limit).unwrap();
-                self.handoff.page(self.now.mono, target, Some(page));
+                self.handoff.on_page(self.now.mono, target, Some(page));
             }
-            Effect::Replay { target, hint } => self.open.push((target, hint)),
-            Effect::Drop { target, replayed } => {
+            ReplayEffect::Replay { target, hint } => self.in_flight.push((target, hint)),
+            ReplayEffect::Drop { target, replayed } => {
                 let hints: Vec<Hint> = replayed.iter().map(|replayed| replayed.hint.clone()).collect();
                 self.store.drop_hints(target.0, &hints).unwrap();
-                for Replayed { hint, forget } in replayed {
-                    if let Some(record) = forget {
-                        self.store.forget(hint.key(), &record).unwrap();
+                for DeliveredHint { hint, to_delete } in replayed {
+                    if let Some(record) = to_delete {
+                        self.store.delete_fallback_rows(hint.key(), &record).unwrap();
                     }
                 }
-                self.handoff.dropped(target);
+                self.handoff.on_dropped(target);
             }
-            Effect::Expire { pass, before, limit } => {
+            ReplayEffect::Expire { pass, before, limit } => {
                 let pass = self.store.expire_hints(pass, before, limit).unwrap();
-                self.handoff.expired(self.now.mono, pass);
+                self.handoff.on_expiry_step(self.now.mono, pass);
             }
-            Effect::Close { target } => {
+            ReplayEffect::Close { target } => {
                 self.store.close_hints(target.0, true);
-                self.other.push(effect);
+                self.other_effects.push(effect);
             }
-            Effect::Open { target } => {
+            ReplayEffect::Open { target } => {
                 self.store.close_hints(target.0, false);
-                self.other.push(effect);
+                self.other_effects.push(effect);
             }
         }
     }
 
     /// Completes the oldest replay in flight.
-    fn end(&mut self, is_acknowledged: bool) {
-        let (target, hint) = self.open.remove(0);
+    fn complete_replay(&mut self, is_acknowledged: bool) {
+        let (target, hint) = self.in_flight.remove(0);
         let record = is_acknowledged.then(|| self.store.read(hint.key()).unwrap());
         if let Some(record) = &record {
-            let held = self.held.entry(target).or_default().entry(hint.key.clone()).or_default();
-            *held = held.merge(record);
+            let received = self.received.entry(target).or_default().entry(hint.key.clone()).or_default();
+            *received = received.merge(record);
         }
-        self.handoff.answered(self.now.mono, target, hint, record);
+        self.handoff.on_response(self.now.mono, target, hint, record);
     }
 
     fn wait(&mut self, ms: u64) {
@@ -147,8 +147,8 @@ impl World {
         for _ in 0..rounds {
             self.wait(10);
             self.step();
-            while !self.open.is_empty() {
-                self.end(true);
+            while !self.in_flight.is_empty() {
+                self.complete_replay(true);
             }
         }
     }
@@ -163,11 +163,11 @@ fn nothing_is_replayed_to_a_target_that_is_down() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2)]);
     world.run(100);
-    assert_eq!((world.pending(), world.held.len()), (1, 0));
+    assert_eq!((world.pending(), world.received.len()), (1, 0));
     world.handoff.peer_up(NodeId(2));
     world.run(10);
     assert_eq!(world.pending(), 0);
-    assert_eq!(world.held[&NodeId(2)][&b"a"[..]].base(), version(1));
+    assert_eq!(world.received[&NodeId(2)][&b"a"[..]].base(), version(1));
 }
 
 #[test]
@@ -178,16 +178,16 @@ fn a_hint_stays_until_the_target_has_acknowledged() {
     world.wait(10);
     world.step();
     world.step();
-    assert_eq!((world.open.len(), world.pending()), (1, 1), "sent once, and the hint remains");
-    world.end(false);
+    assert_eq!((world.in_flight.len(), world.pending()), (1, 1), "sent once, and the hint remains");
+    world.complete_replay(false);
     world.wait(900);
     world.step();
-    assert_eq!((world.open.len(), world.pending()), (0, 1), "no retry during the backoff");
+    assert_eq!((world.in_flight.len(), world.pending()), (0, 1), "no retry during the backoff");
     world.wait(200);
     world.step();
     world.step();
-    assert_eq!(world.open.len(), 1);
-    world.end(true);
+    assert_eq!(world.in_flight.len(), 1);
+    world.complete_replay(true);
     world.step();
     assert_eq!(world.pending(), 0);
 }
@@ -201,17 +201,17 @@ fn a_row_missed_during_its_replay_is_replayed_again() {
     world.step();
     world.step();
     // The target has the first row, and misses the second before the hint is deleted.
-    world.end(true);
+    world.complete_replay(true);
     world.write("a", 2, &[NodeId(2)]);
     world.step();
     assert_eq!(world.pending(), 1, "the hint now refers to the newer row");
     world.run(10);
     assert_eq!(world.pending(), 0);
-    assert_eq!(world.held[&NodeId(2)][&b"a"[..]].base(), version(2));
+    assert_eq!(world.received[&NodeId(2)][&b"a"[..]].base(), version(2));
 }
 
 #[test]
-fn the_rate_bounds_all_targets_together_and_each_by_its_share() {
+fn the_rate_limit_applies_in_total_and_per_target() {
     let mut world = World::new(5);
     for n in 0..2_000 {
         world.write(&format!("key-{n}"), n, &[NodeId(2), NodeId(3)]);
@@ -221,23 +221,23 @@ fn the_rate_bounds_all_targets_together_and_each_by_its_share() {
     world.handoff.peer_up(NodeId(3));
     world.run(200);
     for node in [2, 3] {
-        let count = world.held[&NodeId(node)].len();
+        let count = world.received[&NodeId(node)].len();
         assert!((225..=265).contains(&count), "two seconds at a quarter of 500 keys/s: {count}");
     }
     let status = world.handoff.status(world.now, &world.store.hint_stats());
     assert!(status.iter().all(|target| (100..=150).contains(&target.rate)), "{status:?}");
     // In a cluster of three, the other two members split the node's rate.
     world.handoff.set_ring(ring(3));
-    let before: usize = world.held.values().map(BTreeMap::len).sum();
+    let before: usize = world.received.values().map(BTreeMap::len).sum();
     world.run(200);
-    let counts = [2, 3].map(|node| world.held[&NodeId(node)].len());
+    let counts = [2, 3].map(|node| world.received[&NodeId(node)].len());
     let total = counts[0] + counts[1] - before;
     assert!((900..=1_050).contains(&total), "two seconds at 500 keys/s: {total}");
     assert!(counts[0].abs_diff(counts[1]) < 100, "targets are served round-robin: {counts:?}");
 }
 
 #[test]
-fn a_pause_is_not_followed_by_a_flood() {
+fn the_burst_after_an_idle_period_is_limited() {
     let mut world = World::new(5);
     for n in 0..1_000 {
         world.write(&format!("key-{n}"), n, &[NodeId(2), NodeId(3), NodeId(4)]);
@@ -248,22 +248,22 @@ fn a_pause_is_not_followed_by_a_flood() {
     }
     world.step();
     world.step();
-    assert!(world.open.len() <= 3 * 32, "{}", world.open.len());
-    while !world.open.is_empty() {
-        world.end(true);
+    assert!(world.in_flight.len() <= 3 * 32, "{}", world.in_flight.len());
+    while !world.in_flight.is_empty() {
+        world.complete_replay(true);
     }
     (0..100).for_each(|_| {
         world.step();
-        while !world.open.is_empty() {
-            world.end(true);
+        while !world.in_flight.is_empty() {
+            world.complete_replay(true);
         }
     });
-    let done: usize = world.held.values().map(BTreeMap::len).sum();
+    let done: usize = world.received.values().map(BTreeMap::len).sum();
     assert!(done <= REPLAY_RATE_DEFAULT as usize / 10, "a burst of {done} keys");
 }
 
 #[test]
-fn a_target_that_fails_does_not_hold_up_another() {
+fn a_failing_target_does_not_block_another() {
     let mut world = World::new(5);
     for n in 0..300 {
         world.write(&format!("key-{n}"), n, &[NodeId(2), NodeId(3)]);
@@ -273,60 +273,64 @@ fn a_target_that_fails_does_not_hold_up_another() {
     for _ in 0..200 {
         world.wait(10);
         world.step();
-        while let Some((target, _)) = world.open.first() {
-            let is_well = *target == NodeId(3);
-            world.end(is_well);
+        while let Some((target, _)) = world.in_flight.first() {
+            let is_healthy = *target == NodeId(3);
+            world.complete_replay(is_healthy);
         }
     }
-    assert_eq!(world.held[&NodeId(3)].len(), 300);
-    assert!(!world.held.contains_key(&NodeId(2)));
+    assert_eq!(world.received[&NodeId(3)].len(), 300);
+    assert!(!world.received.contains_key(&NodeId(2)));
     world.run(7_000);
-    assert_eq!((world.pending(), world.held[&NodeId(2)].len()), (0, 300));
+    assert_eq!((world.pending(), world.received[&NodeId(2)].len()), (0, 300));
 }
 
 #[test]
-fn foreign_rows_are_forgotten_once_every_owner_has_them_and_own_rows_stay() {
+fn fallback_rows_are_deleted_after_delivery_and_replica_rows_stay() {
     let mut world = World::new(8);
-    let foreign = keys(8, false).next().unwrap();
+    let fallback = keys(8, false).next().unwrap();
     let own = keys(8, true).next().unwrap();
-    world.write(&foreign, 1, &[NodeId(2), NodeId(3)]);
+    world.write(&fallback, 1, &[NodeId(2), NodeId(3)]);
     world.write(&own, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(10);
     let read = |world: &World, key: &str| world.store.read(KeyRef::new(0, key.as_bytes())).unwrap();
-    assert!(!read(&world, &foreign).is_absent(), "another replica still lacks the row");
+    assert!(!read(&world, &fallback).is_absent(), "another replica still lacks the row");
     world.handoff.peer_up(NodeId(3));
     world.run(10);
     assert_eq!(world.pending(), 0);
-    assert!(read(&world, &foreign).is_absent());
+    assert!(read(&world, &fallback).is_absent());
     assert!(!read(&world, &own).is_absent());
-    assert_eq!(world.store.hint_counts().forgotten, 1);
+    assert_eq!(world.store.hint_counts().handed_off, 1);
 }
 
 /// A coordinator may still request a hint for the row, on behalf of an unresponsive replica.
 #[test]
-fn rows_kept_for_others_are_replayed_only_when_they_have_settled() {
-    let mut world = World::settling(8, Duration::from_secs(10));
-    let foreign: Vec<String> = keys(8, false).take(2).collect();
+fn fallback_rows_are_replayed_only_after_the_settle_delay() {
+    let mut world = World::with_settle_delay(8, Duration::from_secs(10));
+    let fallback: Vec<String> = keys(8, false).take(2).collect();
     let own = keys(8, true).next().unwrap();
-    world.write(&foreign[0], 1, &[NodeId(2)]);
+    world.write(&fallback[0], 1, &[NodeId(2)]);
     world.write(&own, 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(600);
-    assert_eq!(world.held[&NodeId(2)].keys().collect::<Vec<_>>(), [own.as_bytes()], "rows of its own slots have no delay");
-    world.write(&foreign[1], 2, &[NodeId(2)]);
+    assert_eq!(
+        world.received[&NodeId(2)].keys().collect::<Vec<_>>(),
+        [own.as_bytes()],
+        "rows of its own slots have no delay"
+    );
+    world.write(&fallback[1], 2, &[NodeId(2)]);
     world.run(500);
-    assert_eq!((world.held[&NodeId(2)].len(), world.pending()), (2, 1), "the first has settled");
+    assert_eq!((world.received[&NodeId(2)].len(), world.pending()), (2, 1), "the first has settled");
     // The hint is stored again, which restarts its delay.
-    world.write(&foreign[1], 1, &[NodeId(2)]);
+    world.write(&fallback[1], 1, &[NodeId(2)]);
     world.run(800);
     assert_eq!(world.pending(), 1);
     world.run(500);
-    assert_eq!((world.pending(), world.store.hint_counts().forgotten), (0, 2));
+    assert_eq!((world.pending(), world.store.hint_counts().handed_off), (0, 2));
 }
 
 #[test]
-fn a_record_with_a_counter_cell_of_this_node_is_not_forgotten() {
+fn a_record_with_this_nodes_counter_cell_is_not_deleted() {
     let mut world = World::new(8);
     let names: Vec<String> = keys(8, false).take(2).collect();
     for (name, actor) in names.iter().zip([ACTOR, ACTOR + 1]) {
@@ -347,30 +351,30 @@ fn a_record_with_a_counter_cell_of_this_node_is_not_forgotten() {
 }
 
 #[test]
-fn without_a_ring_nothing_is_forgotten() {
+fn no_rows_are_deleted_without_a_ring() {
     let mut world = World::new(8);
     world.handoff.set_ring(Arc::new(Ring::empty()));
     world.write("a", 1, &[NodeId(2)]);
     world.handoff.peer_up(NodeId(2));
     world.run(10);
-    assert_eq!((world.pending(), world.store.hint_counts().forgotten), (0, 0));
+    assert_eq!((world.pending(), world.store.hint_counts().handed_off), (0, 0));
 }
 
 #[test]
-fn after_the_window_no_hints_are_kept_and_old_ones_go_with_a_mark() {
+fn after_the_hint_window_hints_are_dropped_and_slots_marked_for_repair() {
     let mut world = World::new(5);
     world.handoff.set_limits(2_000, Duration::from_secs(60));
     world.handoff.peer_up(NodeId(3));
     world.write("old", 1, &[NodeId(2)]);
     world.wait(59_000);
     world.step();
-    assert!(world.other.is_empty());
+    assert!(world.other_effects.is_empty());
     world.wait(2_000);
     world.step();
     world.step();
     assert_eq!(
-        world.other,
-        [Effect::Close { target: NodeId(2) }],
+        world.other_effects,
+        [ReplayEffect::Close { target: NodeId(2) }],
         "a peer that was never seen counts as down since startup"
     );
     assert_eq!((world.pending(), world.store.hint_counts().expired), (0, 1));
@@ -382,13 +386,13 @@ fn after_the_window_no_hints_are_kept_and_old_ones_go_with_a_mark() {
     assert_eq!(marked, expected);
     world.handoff.peer_up(NodeId(2));
     world.step();
-    assert_eq!(world.other.last(), Some(&Effect::Open { target: NodeId(2) }));
+    assert_eq!(world.other_effects.last(), Some(&ReplayEffect::Open { target: NodeId(2) }));
     world.write("newer", 3, &[NodeId(2)]);
     assert!(world.store.hint_stats().iter().any(|stat: &HintStats| stat.target == 2));
 }
 
 #[test]
-fn hints_for_a_node_that_owns_nothing_any_more_go_with_a_mark() {
+fn hints_for_a_departed_node_are_dropped_and_slots_marked_for_repair() {
     let mut world = World::new(5);
     world.write("a", 1, &[NodeId(2), NodeId(5)]);
     world.step();
@@ -399,33 +403,33 @@ fn hints_for_a_node_that_owns_nothing_any_more_go_with_a_mark() {
 }
 
 #[test]
-fn a_link_that_comes_and_goes_is_tried_ever_more_rarely() {
+fn a_flapping_link_causes_exponential_backoff() {
     let mut world = World::new(3);
     let target = NodeId(2);
     world.write("k", 1, &[target]);
-    let mut tries = Vec::new();
+    let mut attempts = Vec::new();
     for second in 0..120 {
         // The link comes up every second, and drops whatever is sent on it.
         world.handoff.peer_up(target);
         world.step();
         world.step();
-        if !world.open.is_empty() {
-            tries.push(second);
-            world.end(false);
+        if !world.in_flight.is_empty() {
+            attempts.push(second);
+            world.complete_replay(false);
         }
         world.handoff.peer_down(world.now.mono, target);
         world.wait(1_000);
     }
-    assert_eq!(tries, [1, 2, 4, 8, 16, 32, 64], "1 s, doubled up to a minute");
+    assert_eq!(attempts, [1, 2, 4, 8, 16, 32, 64], "1 s, doubled up to a minute");
     world.handoff.peer_up(target);
     for _ in 0..10 {
         world.step();
-        if !world.open.is_empty() {
-            world.end(true);
+        if !world.in_flight.is_empty() {
+            world.complete_replay(true);
         }
         world.wait(1_000);
     }
-    assert!(world.held.contains_key(&target), "replay resumes within a minute of the last failure");
+    assert!(world.received.contains_key(&target), "replay resumes within a minute of the last failure");
 }
 
 proptest! {
@@ -434,7 +438,7 @@ proptest! {
     /// For any order of writes, failures and target restarts: every target eventually has the newest row of
     /// each key that it missed, no hint remains, and no hint is ever deleted while its target lacks the row.
     #[test]
-    fn every_target_gets_everything_whatever_happens(
+    fn every_target_eventually_receives_all_missed_rows(
         script in prop::collection::vec((0..10u8, 0..12u64, 2..5u64), 1..120),
         page_limit in 1..40usize,
     ) {
@@ -451,20 +455,20 @@ proptest! {
                 }
                 4 => world.handoff.peer_up(target),
                 5 => world.handoff.peer_down(world.now.mono, target),
-                6..8 if !world.open.is_empty() => world.end(action == 6),
+                6..8 if !world.in_flight.is_empty() => world.complete_replay(action == 6),
                 _ => {
                     world.wait(u64::from(action) * 100);
                     world.step();
                 }
             }
             for ((target, key), version) in &missed {
-                let has = world.held.get(target).and_then(|held| held.get(key)).is_some_and(|r| r.base() >= *version);
+                let has = world.received.get(target).and_then(|received| received.get(key)).is_some_and(|r| r.base() >= *version);
                 let hints = world.store.hints_page(target.0, None, usize::MAX).unwrap();
                 prop_assert!(has || hints.iter().any(|hint| hint.key == *key), "a hint was deleted too early");
             }
         }
-        while !world.open.is_empty() {
-            world.end(false);
+        while !world.in_flight.is_empty() {
+            world.complete_replay(false);
         }
         for node in 2..5 {
             world.handoff.peer_up(NodeId(node));

@@ -3,18 +3,18 @@
 
 use gyre_storage::siblings::SiblingSet;
 use gyre_storage::{
-    Body, Cell, Change, Changes, Extent, Form, Hlc, KeyCount, KeyRef, KeysPage, Kind, LiveKey, Patch, Record,
-    Row, SlotSet, UnixMillis, Version,
+    Body, Cell, ElementKind, Hlc, KeyChange, KeyChanges, KeyCount, KeyRef, KeysPage, LiveKey, Patch,
+    Projection, Record, Row, SlotSet, StringEncoding, UnixMillis, Version,
 };
 
 use super::{
-    CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, extent,
-    flag, kind, reason,
+    CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange, flag,
+    kind, projection, reason,
 };
 use crate::level::{Consistency, Level, Quorums};
-use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::receipt::Receipt;
+use crate::rmw::{Rmw, RmwError, RmwReply};
 use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
@@ -30,33 +30,33 @@ impl<'a> Message<'a> {
     }
 
     /// The request ID of the message that starts with `bytes`, if it is a kind of request that may be large.
-    pub fn question_in(bytes: &[u8]) -> Option<RequestId> {
-        Message::request_in(
+    pub fn large_request_id(bytes: &[u8]) -> Option<RequestId> {
+        Message::request_id_if_kind(
             bytes,
             &[
                 kind::APPLY,
                 kind::REPAIR,
-                kind::MODIFY,
-                kind::CHANGE,
+                kind::RMW,
+                kind::CAS,
                 kind::PREPARE,
-                kind::CHANNELS,
-                kind::RUN,
+                kind::PUB_SUB,
+                kind::RUN_TRANSACTION,
             ],
         )
     }
 
     /// The request ID of the message that starts with `bytes`, if it is a kind of reply that may be large.
-    pub fn answered_in(bytes: &[u8]) -> Option<RequestId> {
-        Message::request_in(bytes, &[kind::FOUND, kind::MODIFIED, kind::SCANNED, kind::TOLD])
+    pub fn large_reply_id(bytes: &[u8]) -> Option<RequestId> {
+        Message::request_id_if_kind(bytes, &[kind::FOUND, kind::RMW_RESULT, kind::SCANNED, kind::RPC_REPLY])
     }
 
-    fn request_in(bytes: &[u8], kinds: &[u8]) -> Option<RequestId> {
+    fn request_id_if_kind(bytes: &[u8], kinds: &[u8]) -> Option<RequestId> {
         let (_, rest) = bytes.split_first().filter(|(kind, _)| kinds.contains(kind))?;
         rest.first_chunk().map(|request| RequestId(u64::from_le_bytes(*request)))
     }
 
     /// Whether `bytes` start with the kind of a [`Message::Ping`] or [`Message::Pong`].
-    pub fn is_about_clocks(bytes: &[u8]) -> bool {
+    pub fn is_ping_or_pong(bytes: &[u8]) -> bool {
         matches!(bytes.first(), Some(&(kind::PING | kind::PONG)))
     }
 }
@@ -76,10 +76,10 @@ impl<'a> Reader<'a> {
                 Message::Apply { request, row, hints }
             }
             kind::APPLIED => Message::Applied { request: self.request()? },
-            kind::OVERTAKEN => Message::Overtaken { request: self.request()?, by_change: self.bool()? },
-            kind::CHANGE => {
-                let (request, asked_at) = (self.request()?, Hlc(self.u64()?));
-                let made_from = self.u64()?;
+            kind::SUPERSEDED => Message::Superseded { request: self.request()?, by_rmw: self.bool()? },
+            kind::CAS => {
+                let (request, requested_at) = (self.request()?, Hlc(self.u64()?));
+                let expected_digest = self.u64()?;
                 let mode = match self.u8()? {
                     0 => CasMode::Store,
                     1 => CasMode::Prepare,
@@ -89,16 +89,18 @@ impl<'a> Reader<'a> {
                 let quorums = if self.bool()? { Quorums::Strict } else { Quorums::Sloppy };
                 match self.row()? {
                     (row, HintTargets::NONE) => {
-                        Message::Change { request, asked_at, made_from, mode, quorums, row }
+                        Message::Cas { request, requested_at, expected_digest, mode, quorums, row }
                     }
                     _ => return Err(DecodeError::Malformed),
                 }
             }
-            kind::APART => Message::Apart { request: self.request()? },
-            kind::HELD => Message::Held { request: self.request()?, held: self.request()? },
-            kind::SETTLE => {
-                let (request, held) = (self.request()?, self.request()?);
-                Message::Settle { request, held, is_decided: self.bool()? }
+            kind::CONFLICT => Message::Conflict { request: self.request()? },
+            kind::CAS_PREPARED => {
+                Message::CasPrepared { request: self.request()?, prepared_id: self.request()? }
+            }
+            kind::CAS_DECISION => {
+                let (request, prepared_id) = (self.request()?, self.request()?);
+                Message::CasDecision { request, prepared_id, is_commit: self.bool()? }
             }
             kind::PREPARE => Message::Prepare { request: self.request()?, bytes: self.rest() },
             kind::PREPARED => Message::Prepared { request: self.request()? },
@@ -107,50 +109,52 @@ impl<'a> Reader<'a> {
             }
             kind::PAXOS => {
                 let (request, transaction) = (self.request()?, TransactionId(self.version()?));
-                let (step, members) =
-                    self.last(|reader| Ok((PaxosRequest::read(reader)?, reader.option(Members::read)?)))?;
+                let (step, members) = self
+                    .decode_rest(|reader| Ok((PaxosRequest::read(reader)?, reader.option(Members::read)?)))?;
                 Message::Paxos { request, transaction, step, members }
             }
-            kind::VOTED => Message::Voted { request: self.request()?, reply: self.last(PaxosReply::read)? },
+            kind::VOTED => {
+                Message::Voted { request: self.request()?, reply: self.decode_rest(PaxosReply::read)? }
+            }
             kind::FORGET => Message::Forget { transaction: TransactionId(self.version()?) },
             kind::READ => Message::Read { request: self.request()?, level: self.level()?, key: self.key()? },
             kind::DIGEST => {
                 Message::Digest { request: self.request()?, level: self.level()?, key: self.key()? }
             }
             kind::FOUND => Message::Found { request: self.request()?, record: self.record()? },
-            kind::DIGESTED => Message::Digested { request: self.request()?, digest: self.u64()? },
+            kind::DIGEST_REPLY => Message::DigestReply { request: self.request()?, digest: self.u64()? },
             kind::REPAIR => {
                 Message::Repair { request: self.request()?, key: self.key()?, record: self.record()? }
             }
-            kind::MODIFY => {
+            kind::RMW => {
                 let (request, deadline) = (self.request()?, UnixMillis(self.u64()?));
-                let asked_at = Hlc(self.u64()?);
+                let requested_at = Hlc(self.u64()?);
                 let former_primary = Some(NodeId(self.u64()?)).filter(|node| node.0 != 0);
                 let may_fail_over = self.bool()?;
                 let (read, write) = (self.consistency()?, self.level()?);
                 let levels = Levels { read, write: write.consistency, quorums: write.quorums };
                 let key = self.key()?;
-                let modify = Modify::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
-                Message::Modify {
+                let rmw = Rmw::decode(self.rest()).map_err(|_| DecodeError::Malformed)?;
+                Message::Rmw {
                     request,
                     key,
                     deadline,
-                    asked_at,
+                    requested_at,
                     former_primary,
                     may_fail_over,
                     levels,
-                    modify,
+                    rmw,
                 }
             }
-            kind::MODIFIED => Message::Modified {
+            kind::RMW_RESULT => Message::RmwResult {
                 request: self.request()?,
                 receipt: self.receipt()?,
-                result: self.modified()?,
+                result: self.rmw_result()?,
             },
-            kind::TAKE_OVER => Message::TakeOver { key_hash: self.u64()?, asked_at: Hlc(self.u64()?) },
+            kind::FAILOVER => Message::Failover { key_hash: self.u64()?, requested_at: Hlc(self.u64()?) },
             kind::CLOSING => Message::Closing,
-            kind::UNDERWAY => Message::Underway { request: self.request()? },
-            kind::ROUTED => Message::Routed { epoch: self.u64()? },
+            kind::IN_PROGRESS => Message::InProgress { request: self.request()? },
+            kind::ROUTING_EPOCH => Message::RoutingEpoch { epoch: self.u64()? },
             kind::FAILED => Message::Failed { request: self.request()?, reason: self.reason()? },
             kind::SCAN => Message::Scan { request: self.request()?, range: self.range()? },
             kind::COUNT => Message::Count { request: self.request()?, slots: self.slots()? },
@@ -161,29 +165,29 @@ impl<'a> Reader<'a> {
             kind::COUNTED => Message::Counted { request: self.request()?, counts: self.counts()? },
             kind::CLOCK_READ => Message::ClockRead { request: self.request()? },
             kind::CLOCK_REPLY => Message::ClockReply { request: self.request()?, clock: Hlc(self.u64()?) },
-            kind::HORIZON => Message::Horizon {
+            kind::FLUSH => Message::Flush {
                 request: self.request()?,
                 databases: self.databases()?,
                 version: self.version()?,
             },
-            kind::HORIZON_SET => Message::HorizonSet { request: self.request()? },
+            kind::FLUSHED => Message::Flushed { request: self.request()? },
             kind::TOPOLOGY => Message::Topology { bytes: self.rest() },
-            kind::FORMING => Message::Forming { bytes: self.rest() },
+            kind::BOOTSTRAP => Message::Bootstrap { bytes: self.rest() },
             kind::GOSSIP => Message::Gossip { bytes: self.rest() },
-            kind::PURGE => Message::Purge { bytes: self.rest() },
-            kind::DECIDE => Message::Decide { bytes: self.rest() },
-            kind::USED => Message::Used { bytes: self.rest() },
-            kind::EXCHANGE => Message::Exchange { bytes: self.rest() },
-            kind::CHANNELS => Message::Channels { request: self.request()?, bytes: self.rest() },
-            kind::RUN => Message::Run { request: self.request()?, bytes: self.rest() },
-            kind::TOLD => Message::Told { request: self.request()?, bytes: self.rest() },
-            kind::ASK_CHANGES => Message::AskChanges {
-                asked_at: MonoMicros(self.u64()?),
+            kind::TOMBSTONE_GC => Message::TombstoneGc { bytes: self.rest() },
+            kind::RING_PAXOS => Message::RingPaxos { bytes: self.rest() },
+            kind::KEY_USAGE => Message::KeyUsage { bytes: self.rest() },
+            kind::ANTI_ENTROPY => Message::AntiEntropy { bytes: self.rest() },
+            kind::PUB_SUB => Message::PubSub { request: self.request()?, bytes: self.rest() },
+            kind::RUN_TRANSACTION => Message::RunTransaction { request: self.request()?, bytes: self.rest() },
+            kind::RPC_REPLY => Message::RpcReply { request: self.request()?, bytes: self.rest() },
+            kind::CHANGES_REQUEST => Message::ChangesRequest {
+                requested_at: MonoMicros(self.u64()?),
                 process: self.u64()?,
                 from: self.u64()?,
             },
             kind::CHANGES => Message::Changes {
-                asked_at: MonoMicros(self.u64()?),
+                requested_at: MonoMicros(self.u64()?),
                 process: self.u64()?,
                 changes: self.changes()?,
             },
@@ -196,9 +200,9 @@ impl<'a> Reader<'a> {
                 };
                 Message::Pong { nonce, reading }
             }
-            kind::KEEP_HINT => {
+            kind::STORE_HINT => {
                 let (target, missed) = (NodeId(self.u64()?), self.version()?);
-                Message::KeepHint { target, missed, key: self.key()? }
+                Message::StoreHint { target, missed, key: self.key()? }
             }
             unknown => return Err(DecodeError::UnknownKind(unknown)),
         })
@@ -230,7 +234,7 @@ impl<'a> Reader<'a> {
             }
             string => {
                 // The rotation moves any other flag above the form's bits, which yields an invalid form code.
-                let form = Form::of_code((string & !flag::EXPIRY).rotate_right(flag::FORM_SHIFT));
+                let form = StringEncoding::from_code((string & !flag::EXPIRY).rotate_right(flag::FORM_SHIFT));
                 (Cell::Register, Body::string(self.rest(), form.ok_or(DecodeError::Malformed)?))
             }
         };
@@ -238,7 +242,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The rest of the message, as `read` decodes it.
-    fn last<T>(
+    fn decode_rest<T>(
         &mut self,
         read: impl FnOnce(&mut wire::Reader<'a>) -> Result<T, Malformed>,
     ) -> Result<T, DecodeError> {
@@ -265,10 +269,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn modified(&mut self) -> Result<Result<ModifyReply, ModifyError>, DecodeError> {
+    fn rmw_result(&mut self) -> Result<Result<RmwReply, RmwError>, DecodeError> {
         match self.u8()? {
-            0 => ModifyReply::decode(self.rest()).map(Ok).map_err(|_| DecodeError::Malformed),
-            1 => ModifyError::from_code(self.u8()?).map(Err).map_err(|_| DecodeError::Malformed),
+            0 => RmwReply::decode(self.rest()).map(Ok).map_err(|_| DecodeError::Malformed),
+            1 => RmwError::from_code(self.u8()?).map(Err).map_err(|_| DecodeError::Malformed),
             _ => Err(DecodeError::Malformed),
         }
     }
@@ -277,14 +281,14 @@ impl<'a> Reader<'a> {
         let [code, needed, count] = self.array()?;
         Ok(match code {
             reason::STORAGE => Reason::Storage,
-            reason::LARGE => Reason::Large,
+            reason::LARGE_COLLECTION => Reason::LargeCollection,
             reason::OVERLOADED => Reason::Overloaded,
             reason::BUSY => Reason::Busy,
             reason::IN_DOUBT => Reason::InDoubt,
             reason::NOT_REPLICA => Reason::NotReplica,
             reason::UNAVAILABLE => Reason::Unavailable { needed, alive: count },
             reason::TIMEOUT => Reason::Timeout { needed, acked: count },
-            reason::DISK_FULL => Reason::DiskFull { needed, taking: count },
+            reason::DISK_FULL => Reason::DiskFull { needed, with_space: count },
             _ => return Err(DecodeError::Malformed),
         })
     }
@@ -302,13 +306,17 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads change log entries up to the end of the message.
-    fn changes(&mut self) -> Result<Changes, DecodeError> {
+    fn changes(&mut self) -> Result<KeyChanges, DecodeError> {
         let (next, is_known) = (self.u64()?, self.bool()?);
         let mut changes = Vec::new();
         while is_known && !self.bytes.is_empty() {
-            changes.push(Change { db: self.u8()?, key: self.sized()?.to_vec(), version: self.version()? });
+            changes.push(KeyChange {
+                db: self.u8()?,
+                key: self.length_prefixed()?.to_vec(),
+                version: self.version()?,
+            });
         }
-        Ok(Changes { next, known: is_known.then_some(changes) })
+        Ok(KeyChanges { next, changes: is_known.then_some(changes) })
     }
 
     fn range(&mut self) -> Result<ScanRange, DecodeError> {
@@ -325,10 +333,10 @@ impl<'a> Reader<'a> {
     fn live_keys(&mut self) -> Result<Vec<LiveKey>, DecodeError> {
         let mut keys = Vec::new();
         while !self.bytes.is_empty() {
-            let (name, digest) = (self.sized()?.to_vec(), self.u64()?);
+            let (name, digest) = (self.length_prefixed()?.to_vec(), self.u64()?);
             let expiry = self.option()?.map(UnixMillis);
-            // `Kind::Head` is not a collection kind, and encodes `None`.
-            let kind = Kind::of_code(self.u8()?).filter(|kind| *kind != Kind::Head);
+            // `ElementKind::Metadata` is not a collection kind, and encodes `None`.
+            let kind = ElementKind::from_code(self.u8()?).filter(|kind| *kind != ElementKind::Metadata);
             keys.push(LiveKey { name, digest, expiry, kind });
         }
         Ok(keys)
@@ -340,14 +348,14 @@ impl<'a> Reader<'a> {
 
     fn key(&mut self) -> Result<KeyRef<'a>, DecodeError> {
         let (db, length) = (self.u8()?, u32::from_le_bytes(self.array()?));
-        let key = self.take((length & !(extent::READY | extent::PLACES)) as usize)?;
-        let extent = match length & (extent::READY | extent::PLACES) {
-            0 => Extent::Whole,
-            extent::READY => Extent::Ready,
-            extent::PLACES => Extent::Places(self.sized()?),
+        let key = self.take((length & !(projection::WHOLE_IF_READY | projection::ELEMENTS)) as usize)?;
+        let projection = match length & (projection::WHOLE_IF_READY | projection::ELEMENTS) {
+            0 => Projection::Whole,
+            projection::WHOLE_IF_READY => Projection::WholeIfReady,
+            projection::ELEMENTS => Projection::Elements(self.length_prefixed()?),
             _ => return Err(DecodeError::Malformed),
         };
-        Ok(KeyRef::new(db, key).to(extent))
+        Ok(KeyRef::new(db, key).with_projection(projection))
     }
 
     fn record(&mut self) -> Result<Record, DecodeError> {
@@ -380,7 +388,7 @@ impl<'a> Reader<'a> {
         Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
     }
 
-    fn sized(&mut self) -> Result<&'a [u8], DecodeError> {
+    fn length_prefixed(&mut self) -> Result<&'a [u8], DecodeError> {
         let length = u32::from_le_bytes(self.array()?);
         self.take(usize::try_from(length).map_err(|_| DecodeError::Malformed)?)
     }

@@ -1,8 +1,10 @@
 //! Message encoding.
 
-use gyre_storage::{Body, Cell, Change, Extent, Form, KeyCount, KeyRef, LiveKey, Row, Version};
+use gyre_storage::{
+    Body, Cell, KeyChange, KeyCount, KeyRef, LiveKey, Projection, Row, StringEncoding, Version,
+};
 
-use super::{HintTargets, Message, Reason, RequestId, ScanRange, extent, flag, kind, reason};
+use super::{HintTargets, Message, Reason, RequestId, ScanRange, flag, kind, projection, reason};
 use crate::level::{Level, Quorums};
 use crate::wire;
 
@@ -15,26 +17,26 @@ impl Message<'_> {
                 put_row(out, row, *hints);
             }
             Message::Applied { request } => put_kind(out, kind::APPLIED, *request),
-            Message::Overtaken { request, by_change } => {
-                put_kind(out, kind::OVERTAKEN, *request);
-                out.push(u8::from(*by_change));
+            Message::Superseded { request, by_rmw } => {
+                put_kind(out, kind::SUPERSEDED, *request);
+                out.push(u8::from(*by_rmw));
             }
-            Message::Change { request, asked_at, made_from, mode, quorums, row } => {
-                put_kind(out, kind::CHANGE, *request);
-                put_u64(out, asked_at.0);
-                put_u64(out, *made_from);
+            Message::Cas { request, requested_at, expected_digest, mode, quorums, row } => {
+                put_kind(out, kind::CAS, *request);
+                put_u64(out, requested_at.0);
+                put_u64(out, *expected_digest);
                 out.extend([*mode as u8, u8::from(*quorums == Quorums::Strict)]);
                 put_row(out, row, HintTargets::NONE);
             }
-            Message::Apart { request } => put_kind(out, kind::APART, *request),
-            Message::Held { request, held } => {
-                put_kind(out, kind::HELD, *request);
-                put_u64(out, held.0);
+            Message::Conflict { request } => put_kind(out, kind::CONFLICT, *request),
+            Message::CasPrepared { request, prepared_id } => {
+                put_kind(out, kind::CAS_PREPARED, *request);
+                put_u64(out, prepared_id.0);
             }
-            Message::Settle { request, held, is_decided } => {
-                put_kind(out, kind::SETTLE, *request);
-                put_u64(out, held.0);
-                out.push(u8::from(*is_decided));
+            Message::CasDecision { request, prepared_id, is_commit } => {
+                put_kind(out, kind::CAS_DECISION, *request);
+                put_u64(out, prepared_id.0);
+                out.push(u8::from(*is_commit));
             }
             Message::Prepare { request, .. } => put_kind(out, kind::PREPARE, *request),
             Message::Prepared { request } => put_kind(out, kind::PREPARED, *request),
@@ -59,36 +61,36 @@ impl Message<'_> {
             Message::Read { request, level, key } => put_read(out, kind::READ, *request, *level, key),
             Message::Digest { request, level, key } => put_read(out, kind::DIGEST, *request, *level, key),
             Message::Found { request, .. } => put_kind(out, kind::FOUND, *request),
-            Message::Digested { request, digest } => {
-                put_kind(out, kind::DIGESTED, *request);
+            Message::DigestReply { request, digest } => {
+                put_kind(out, kind::DIGEST_REPLY, *request);
                 put_u64(out, *digest);
             }
             Message::Repair { request, key, .. } => {
                 put_kind(out, kind::REPAIR, *request);
                 put_key(out, key);
             }
-            Message::Modify {
+            Message::Rmw {
                 request,
                 key,
                 deadline,
-                asked_at,
+                requested_at,
                 former_primary,
                 may_fail_over,
                 levels,
-                modify,
+                rmw,
             } => {
-                put_kind(out, kind::MODIFY, *request);
+                put_kind(out, kind::RMW, *request);
                 put_u64(out, deadline.0);
-                put_u64(out, asked_at.0);
+                put_u64(out, requested_at.0);
                 put_u64(out, former_primary.map_or(0, |node| node.0));
                 out.push(u8::from(*may_fail_over));
                 out.push(levels.read.to_byte());
-                out.push(levels.writing().to_byte());
+                out.push(levels.write_level().to_byte());
                 put_key(out, key);
-                modify.encode(out);
+                rmw.encode(out);
             }
-            Message::Modified { request, receipt, result } => {
-                put_kind(out, kind::MODIFIED, *request);
+            Message::RmwResult { request, receipt, result } => {
+                put_kind(out, kind::RMW_RESULT, *request);
                 crate::wire::put_option(out, *receipt, |out, receipt| receipt.encode(out));
                 match result {
                     Ok(reply) => {
@@ -101,13 +103,13 @@ impl Message<'_> {
                     }
                 }
             }
-            Message::TakeOver { key_hash, asked_at } => {
-                out.push(kind::TAKE_OVER);
+            Message::Failover { key_hash, requested_at } => {
+                out.push(kind::FAILOVER);
                 put_u64(out, *key_hash);
-                put_u64(out, asked_at.0);
+                put_u64(out, requested_at.0);
             }
             Message::Closing => out.push(kind::CLOSING),
-            Message::Underway { request } => put_kind(out, kind::UNDERWAY, *request),
+            Message::InProgress { request } => put_kind(out, kind::IN_PROGRESS, *request),
             Message::Failed { request, reason } => put_failed(out, *request, *reason),
             Message::Scan { request, range } => put_range(out, kind::SCAN, *request, range),
             Message::Count { request, slots } => {
@@ -135,32 +137,32 @@ impl Message<'_> {
                 put_kind(out, kind::CLOCK_REPLY, *request);
                 put_u64(out, clock.0);
             }
-            Message::Horizon { request, databases, version } => {
-                put_kind(out, kind::HORIZON, *request);
+            Message::Flush { request, databases, version } => {
+                put_kind(out, kind::FLUSH, *request);
                 out.extend([databases.first, databases.last]);
                 put_version(out, *version);
             }
-            Message::HorizonSet { request } => put_kind(out, kind::HORIZON_SET, *request),
-            Message::Routed { epoch } => put_kind(out, kind::ROUTED, RequestId(*epoch)),
+            Message::Flushed { request } => put_kind(out, kind::FLUSHED, *request),
+            Message::RoutingEpoch { epoch } => put_kind(out, kind::ROUTING_EPOCH, RequestId(*epoch)),
             Message::Topology { .. } => out.push(kind::TOPOLOGY),
-            Message::Forming { .. } => out.push(kind::FORMING),
+            Message::Bootstrap { .. } => out.push(kind::BOOTSTRAP),
             Message::Gossip { .. } => out.push(kind::GOSSIP),
-            Message::Purge { .. } => out.push(kind::PURGE),
-            Message::Decide { .. } => out.push(kind::DECIDE),
-            Message::Used { .. } => out.push(kind::USED),
-            Message::Exchange { .. } => out.push(kind::EXCHANGE),
-            Message::Channels { request, .. } => put_kind(out, kind::CHANNELS, *request),
-            Message::Told { request, .. } => put_kind(out, kind::TOLD, *request),
-            Message::Run { request, .. } => put_kind(out, kind::RUN, *request),
-            Message::AskChanges { asked_at, process, from } => {
-                out.push(kind::ASK_CHANGES);
-                [asked_at.0, *process, *from].into_iter().for_each(|number| put_u64(out, number));
+            Message::TombstoneGc { .. } => out.push(kind::TOMBSTONE_GC),
+            Message::RingPaxos { .. } => out.push(kind::RING_PAXOS),
+            Message::KeyUsage { .. } => out.push(kind::KEY_USAGE),
+            Message::AntiEntropy { .. } => out.push(kind::ANTI_ENTROPY),
+            Message::PubSub { request, .. } => put_kind(out, kind::PUB_SUB, *request),
+            Message::RpcReply { request, .. } => put_kind(out, kind::RPC_REPLY, *request),
+            Message::RunTransaction { request, .. } => put_kind(out, kind::RUN_TRANSACTION, *request),
+            Message::ChangesRequest { requested_at, process, from } => {
+                out.push(kind::CHANGES_REQUEST);
+                [requested_at.0, *process, *from].into_iter().for_each(|number| put_u64(out, number));
             }
-            Message::Changes { asked_at, process, changes } => {
+            Message::Changes { requested_at, process, changes } => {
                 out.push(kind::CHANGES);
-                [asked_at.0, *process, changes.next].into_iter().for_each(|number| put_u64(out, number));
-                out.push(u8::from(changes.known.is_some()));
-                for Change { db, key, version } in changes.known.iter().flatten() {
+                [requested_at.0, *process, changes.next].into_iter().for_each(|number| put_u64(out, number));
+                out.push(u8::from(changes.changes.is_some()));
+                for KeyChange { db, key, version } in changes.changes.iter().flatten() {
                     out.push(*db);
                     put_bytes(out, key);
                     put_version(out, *version);
@@ -174,8 +176,8 @@ impl Message<'_> {
                     put_option(out, reading.time_us);
                 }
             }
-            Message::KeepHint { target, key, missed } => {
-                out.push(kind::KEEP_HINT);
+            Message::StoreHint { target, key, missed } => {
+                out.push(kind::STORE_HINT);
                 put_u64(out, target.0);
                 put_version(out, *missed);
                 put_key(out, key);
@@ -186,22 +188,24 @@ impl Message<'_> {
     /// The bytes after the head: the message's value, record or opaque payload. Empty for other messages.
     pub fn tail(&self) -> &[u8] {
         match self {
-            Message::Apply { row, .. } | Message::Change { row, .. } => match row.body {
-                Body::Value(value) | Body::Formed(_, value) | Body::Siblings { set: value, .. } => value,
+            Message::Apply { row, .. } | Message::Cas { row, .. } => match row.body {
+                Body::Value(value)
+                | Body::ValueWithEncoding(_, value)
+                | Body::Siblings { set: value, .. } => value,
                 Body::Tombstone | Body::Counter { .. } => &[],
             },
             Message::Found { record, .. } | Message::Repair { record, .. } => record.encoded(),
             Message::Topology { bytes }
-            | Message::Forming { bytes }
+            | Message::Bootstrap { bytes }
             | Message::Gossip { bytes }
-            | Message::Exchange { bytes }
-            | Message::Purge { bytes }
-            | Message::Decide { bytes }
-            | Message::Used { bytes }
-            | Message::Channels { bytes, .. }
+            | Message::AntiEntropy { bytes }
+            | Message::TombstoneGc { bytes }
+            | Message::RingPaxos { bytes }
+            | Message::KeyUsage { bytes }
+            | Message::PubSub { bytes, .. }
             | Message::Prepare { bytes, .. }
-            | Message::Run { bytes, .. }
-            | Message::Told { bytes, .. } => bytes,
+            | Message::RunTransaction { bytes, .. }
+            | Message::RpcReply { bytes, .. } => bytes,
             _ => &[],
         }
     }
@@ -219,7 +223,7 @@ fn put_row(out: &mut Vec<u8>, row: &Row<'_>, hints: HintTargets<'_>) {
         _ if row.cell == Cell::Patch => flag::PATCH,
         Body::Tombstone => flag::TOMBSTONE,
         Body::Value(_) => 0,
-        Body::Formed(form, _) => Form::code(Some(form)) << flag::FORM_SHIFT,
+        Body::ValueWithEncoding(form, _) => StringEncoding::code(Some(form)) << flag::FORM_SHIFT,
         Body::Counter { .. } => flag::COUNTER,
         Body::Siblings { .. } => flag::SIBLINGS,
     };
@@ -253,14 +257,14 @@ fn put_failed(out: &mut Vec<u8>, request: RequestId, reason: Reason) {
     put_kind(out, kind::FAILED, request);
     let (code, needed, count) = match reason {
         Reason::Storage => (reason::STORAGE, 0, 0),
-        Reason::Large => (reason::LARGE, 0, 0),
+        Reason::LargeCollection => (reason::LARGE_COLLECTION, 0, 0),
         Reason::Overloaded => (reason::OVERLOADED, 0, 0),
         Reason::Busy => (reason::BUSY, 0, 0),
         Reason::InDoubt => (reason::IN_DOUBT, 0, 0),
         Reason::NotReplica => (reason::NOT_REPLICA, 0, 0),
         Reason::Unavailable { needed, alive } => (reason::UNAVAILABLE, needed, alive),
         Reason::Timeout { needed, acked } => (reason::TIMEOUT, needed, acked),
-        Reason::DiskFull { needed, taking } => (reason::DISK_FULL, needed, taking),
+        Reason::DiskFull { needed, with_space } => (reason::DISK_FULL, needed, with_space),
     };
     out.extend_from_slice(&[code, needed, count]);
 }
@@ -287,15 +291,15 @@ fn put_read(out: &mut Vec<u8>, kind: u8, request: RequestId, level: Level, key: 
 
 fn put_key(out: &mut Vec<u8>, key: &KeyRef<'_>) {
     out.push(key.db);
-    let extent = match key.extent {
-        Extent::Whole => 0,
-        Extent::Ready => extent::READY,
-        Extent::Places(_) => extent::PLACES,
+    let projection = match key.projection {
+        Projection::Whole => 0,
+        Projection::WholeIfReady => projection::WHOLE_IF_READY,
+        Projection::Elements(_) => projection::ELEMENTS,
     };
-    out.extend_from_slice(&(length(key.key) | extent).to_le_bytes());
+    out.extend_from_slice(&(length(key.key) | projection).to_le_bytes());
     out.extend_from_slice(key.key);
-    if let Extent::Places(places) = key.extent {
-        put_bytes(out, places);
+    if let Projection::Elements(element_ids) = key.projection {
+        put_bytes(out, element_ids);
     }
 }
 

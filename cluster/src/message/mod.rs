@@ -61,13 +61,13 @@ mod encode;
 #[cfg(test)]
 mod tests;
 
-use gyre_storage::{Changes, Hlc, KeyCount, KeyRef, KeysPage, Record, Row, SlotSet, UnixMillis, Version};
+use gyre_storage::{Hlc, KeyChanges, KeyCount, KeyRef, KeysPage, Record, Row, SlotSet, UnixMillis, Version};
 
 use crate::level::{Consistency, Level, Quorums};
-use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
 use crate::receipt::Receipt;
-use crate::ring::PLACES_MAX;
+use crate::ring::PREFERENCE_LIST_LEN_MAX;
+use crate::rmw::{Rmw, RmwError, RmwReply};
 use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::paxos::{PaxosReply, PaxosRequest};
@@ -96,12 +96,12 @@ pub struct Levels {
 
 impl Levels {
     /// The level of a read alone.
-    pub const fn reading(self) -> Level {
+    pub const fn read_level(self) -> Level {
         Level { consistency: self.read, quorums: self.quorums }
     }
 
     /// The level of a write alone.
-    pub const fn writing(self) -> Level {
+    pub const fn write_level(self) -> Level {
         Level { consistency: self.write, quorums: self.quorums }
     }
 }
@@ -113,7 +113,7 @@ impl From<(Consistency, Consistency)> for Levels {
 }
 
 /// The nodes that miss a row; the node that stores the row also stores a hint for each. At most
-/// [`PLACES_MAX`], usually none.
+/// [`PREFERENCE_LIST_LEN_MAX`], usually none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintTargets<'a>(&'a [[u8; 8]]);
 
@@ -121,9 +121,9 @@ impl<'a> HintTargets<'a> {
     /// No node misses the row.
     pub const NONE: HintTargets<'static> = HintTargets(&[]);
 
-    /// Wraps little-endian node IDs. Returns `None` if there are more than [`PLACES_MAX`].
+    /// Wraps little-endian node IDs. Returns `None` if there are more than [`PREFERENCE_LIST_LEN_MAX`].
     pub fn new(ids: &'a [[u8; 8]]) -> Option<HintTargets<'a>> {
-        (ids.len() <= PLACES_MAX).then_some(HintTargets(ids))
+        (ids.len() <= PREFERENCE_LIST_LEN_MAX).then_some(HintTargets(ids))
     }
 
     /// Iterates over the targets.
@@ -146,7 +146,7 @@ impl<'a> HintTargets<'a> {
 pub enum CasMode {
     /// Store the row, because one acceptance decides it.
     Store = 0,
-    /// Only prepare the row until a [`Message::Settle`] commits it. The reply is [`Message::Held`].
+    /// Only prepare the row until a [`Message::CasDecision`] commits it. The reply is [`Message::CasPrepared`].
     Prepare = 1,
     /// Like `Store`, for a row that is proposed again. The primary holds no lock, so the request may wait for
     /// any lock holder without risking deadlock.
@@ -160,7 +160,7 @@ pub enum Reason {
     Storage,
     /// The key is a large collection that is not in memory, or is too large to send for every read. A request
     /// for specific elements, or one that waits for the whole key, is served.
-    Large,
+    LargeCollection,
     /// The replica has too many operations in flight. Nothing was applied.
     Overloaded,
     /// Another operation is modifying a key. Nothing was applied.
@@ -181,7 +181,7 @@ pub enum Reason {
     DiskFull {
         /// How many replicas must have free space.
         needed: u8,
-        taking: u8,
+        with_space: u8,
     },
     /// The primary of an RMW received too few replies. The write may have been applied.
     Timeout {
@@ -193,7 +193,7 @@ pub enum Reason {
 
 impl Reason {
     /// The local store had no free space for a row.
-    pub const NO_ROOM: Reason = Reason::DiskFull { needed: 1, taking: 0 };
+    pub const LOCAL_DISK_FULL: Reason = Reason::DiskFull { needed: 1, with_space: 0 };
 }
 
 /// A range of ring-position prefixes (`from` inclusive, `end` exclusive, 0 to 2^32) to scan, and the page's bounds.
@@ -223,35 +223,35 @@ pub enum Message<'a> {
     /// The row, or the repair, is in the store, as durable as its fsync policy makes it.
     Applied { request: RequestId },
     /// Like `Applied`, but the row may be superseded: the key may already have had a newer string.
-    Overtaken {
+    Superseded {
         request: RequestId,
         /// Whether the newer write may be an RMW that has missed the row.
-        by_change: bool,
+        by_rmw: bool,
     },
     /// Compare-and-set: store this row of an RMW if the key's record has the expected digest and no newer
     /// version is known. Answered by [`Message::Applied`], [`Message::Conflict`] or [`Message::Failed`].
-    Change {
+    Cas {
         request: RequestId,
         /// When the RMW was requested: the time in its [`Message::Rmw`] or, for the sender's own client,
         /// the row's timestamp.
-        asked_at: Hlc,
+        requested_at: Hlc,
         /// The expected digest: that of the record from which the row was computed.
-        made_from: u64,
+        expected_digest: u64,
         mode: CasMode,
         quorums: Quorums,
         row: Row<'a>,
     },
     /// Conflict: the record does not have the expected digest, and nothing was stored.
-    Apart { request: RequestId },
+    Conflict { request: RequestId },
     /// The row is prepared and its key locked, for a limited time.
-    Held {
+    CasPrepared {
         request: RequestId,
         /// The ID by which the [`Message::CasDecision`] must refer to the row.
-        held: RequestId,
+        prepared_id: RequestId,
     },
     /// Commit or abort the prepared row of a [`Message::CasPrepared`]. A commit is answered by [`Message::Applied`]
     /// or [`Message::Failed`]; an abort is not answered.
-    Settle { request: RequestId, held: RequestId, is_decided: bool },
+    CasDecision { request: RequestId, prepared_id: RequestId, is_commit: bool },
     /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction only reads. Answered by
     /// [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by [`Message::Failed`].
     Prepare { request: RequestId, bytes: &'a [u8] },
@@ -284,7 +284,7 @@ pub enum Message<'a> {
     /// Send the digest of the record of this key. Answered by [`Message::DigestReply`].
     Digest { request: RequestId, level: Level, key: KeyRef<'a> },
     /// The digest of the record of a key.
-    Digested {
+    DigestReply {
         request: RequestId,
         /// [`Record::digest`].
         digest: u64,
@@ -298,39 +298,39 @@ pub enum Message<'a> {
         record: Record,
     },
     /// Execute this RMW as the key's primary. Answered by [`Message::RmwResult`] or [`Message::Failed`].
-    Modify {
+    Rmw {
         request: RequestId,
         key: KeyRef<'a>,
         /// When the sender stops waiting, in the members' agreed time. The receiver does not start the RMW
         /// after that.
         deadline: UnixMillis,
         /// The sender's clock when the RMW was requested.
-        asked_at: Hlc,
+        requested_at: Hlc,
         /// After a failover, the unresponsive previous primary, which may have executed the command.
         former_primary: Option<NodeId>,
         /// Whether the sender repeats the RMW on another replica if the receiver becomes unresponsive.
         may_fail_over: bool,
         /// The levels of its read and its write.
         levels: Levels,
-        modify: Modify<'a>,
+        rmw: Rmw<'a>,
     },
     /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash. Not
     /// answered.
-    TakeOver { key_hash: u64, asked_at: Hlc },
+    Failover { key_hash: u64, requested_at: Hlc },
     /// Graceful shutdown of this link. The sender has not started, and will not start, any
     /// [`Message::Rmw`] that it has not answered yet.
     Closing,
     /// The outcome of an RMW.
-    Modified {
+    RmwResult {
         request: RequestId,
         /// How far its row is replicated; `None` if it wrote nothing.
         receipt: Option<Receipt>,
         /// The reply, or the error that the key's record caused.
-        result: Result<ModifyReply, ModifyError>,
+        result: Result<RmwReply, RmwError>,
     },
     /// Progress notice: the request is queued behind others or waits for the disk, and these are making
     /// progress. The reply follows later.
-    Underway { request: RequestId },
+    InProgress { request: RequestId },
     /// The request failed.
     Failed { request: RequestId, reason: Reason },
     /// Send one page of the live keys in this range. Answered by [`Message::Scanned`].
@@ -358,33 +358,33 @@ pub enum Message<'a> {
     /// The sender's clock, which is past every version that it has assigned or seen.
     ClockReply { request: RequestId, clock: Hlc },
     /// Delete every row of `databases` up to `version`. Answered by [`Message::Flushed`].
-    Horizon {
+    Flush {
         request: RequestId,
         databases: Databases,
         /// The flush version.
         version: Version,
     },
     /// The flush version is durable.
-    HorizonSet { request: RequestId },
+    Flushed { request: RequestId },
     /// The sender's topology document ([`crate::topology`]). For the shell, not for the coordinator.
     Topology { bytes: &'a [u8] },
-    /// A cluster bootstrap message ([`crate::forming`]). For the shell, not for the coordinator.
-    Forming { bytes: &'a [u8] },
+    /// A cluster bootstrap message ([`crate::bootstrap`]). For the shell, not for the coordinator.
+    Bootstrap { bytes: &'a [u8] },
     /// A gossip message ([`crate::gossip`]). For the shell, not for the coordinator.
     Gossip { bytes: &'a [u8] },
     /// A message of an anti-entropy session ([`crate::repair`]). For the shell, not for the coordinator.
-    Exchange { bytes: &'a [u8] },
-    /// A replica's tombstone GC status ([`crate::purge`]). For the shell, not for the coordinator.
-    Purge { bytes: &'a [u8] },
-    /// A Paxos message about a ring transition ([`crate::decide`]). For the shell, not for the coordinator.
-    Decide { bytes: &'a [u8] },
+    AntiEntropy { bytes: &'a [u8] },
+    /// A replica's tombstone GC status ([`crate::tombstone_gc`]). For the shell, not for the coordinator.
+    TombstoneGc { bytes: &'a [u8] },
+    /// A Paxos message about a ring transition ([`crate::paxos`]). For the shell, not for the coordinator.
+    RingPaxos { bytes: &'a [u8] },
     /// The sender's reads of keys whose primary is the receiver ([`crate::evict`]). For the shell, not for
     /// the coordinator.
-    Used { bytes: &'a [u8] },
+    KeyUsage { bytes: &'a [u8] },
     /// Send the keys that have changed on your node. Answered by [`Message::Changes`].
-    AskChanges {
+    ChangesRequest {
         /// The time of the request by the sender's clock, echoed in the reply.
-        asked_at: MonoMicros,
+        requested_at: MonoMicros,
         /// The process that issued the sequence number `from`.
         process: u64,
         /// The sequence number of the first change that the sender has not received.
@@ -392,19 +392,19 @@ pub enum Message<'a> {
     },
     /// The keys that have changed.
     Changes {
-        asked_at: MonoMicros,
+        requested_at: MonoMicros,
         /// The sender's process, to which the sequence numbers belong.
         process: u64,
-        changes: Changes,
+        changes: KeyChanges,
     },
-    /// A pub/sub message ([`crate::channels`]). For the shell, not for the coordinator. Answered by
+    /// A pub/sub message ([`crate::pubsub`]). For the shell, not for the coordinator. Answered by
     /// [`Message::RpcReply`], unless the request is [`RequestId::NONE`].
-    Channels { request: RequestId, bytes: &'a [u8] },
+    PubSub { request: RequestId, bytes: &'a [u8] },
     /// Run these commands as one transaction, for a client of the sender. For the shell, not for the coordinator.
     /// Answered by [`Message::RpcReply`].
-    Run { request: RequestId, bytes: &'a [u8] },
+    RunTransaction { request: RequestId, bytes: &'a [u8] },
     /// The reply to a [`Message::PubSub`] or a [`Message::RunTransaction`].
-    Told { request: RequestId, bytes: &'a [u8] },
+    RpcReply { request: RequestId, bytes: &'a [u8] },
     /// A liveness probe. For the shell, not for the coordinator.
     Ping {
         /// Echoed in the reply.
@@ -419,12 +419,12 @@ pub enum Message<'a> {
     },
     /// All further requests of the sending worker on this link are routed by the plan of this epoch or a
     /// later one.
-    Routed {
+    RoutingEpoch {
         /// The epoch ([`crate::topology::Plan::routed_since`]).
         epoch: u64,
     },
     /// Store a hint: `target` missed a row of this key that the receiver has. Not answered.
-    KeepHint {
+    StoreHint {
         /// The node that missed the row.
         target: NodeId,
         key: KeyRef<'a>,
@@ -443,20 +443,20 @@ impl<'a> Message<'a> {
 
     /// The request ID, if the message is a request.
     #[must_use]
-    pub fn question(&self) -> Option<RequestId> {
+    pub fn request_id(&self) -> Option<RequestId> {
         match self {
             Message::Apply { request, .. }
             | Message::Read { request, .. }
             | Message::Digest { request, .. }
             | Message::Repair { request, .. }
-            | Message::Modify { request, .. }
-            | Message::Change { request, .. }
-            | Message::Settle { request, .. }
+            | Message::Rmw { request, .. }
+            | Message::Cas { request, .. }
+            | Message::CasDecision { request, .. }
             | Message::Prepare { request, .. }
             | Message::Scan { request, .. }
             | Message::Count { request, .. }
             | Message::ClockRead { request }
-            | Message::Horizon { request, .. } => Some(*request),
+            | Message::Flush { request, .. } => Some(*request),
             _ => None,
         }
     }
@@ -488,10 +488,10 @@ pub(crate) mod kind {
     pub(crate) const READ: u8 = 3;
     pub(crate) const DIGEST: u8 = 4;
     pub(crate) const FOUND: u8 = 5;
-    pub(crate) const DIGESTED: u8 = 6;
+    pub(crate) const DIGEST_REPLY: u8 = 6;
     pub(crate) const REPAIR: u8 = 7;
-    pub(crate) const MODIFY: u8 = 8;
-    pub(crate) const MODIFIED: u8 = 9;
+    pub(crate) const RMW: u8 = 8;
+    pub(crate) const RMW_RESULT: u8 = 9;
     pub(crate) const FAILED: u8 = 10;
     pub(crate) const SCAN: u8 = 11;
     pub(crate) const SCANNED: u8 = 12;
@@ -499,45 +499,45 @@ pub(crate) mod kind {
     pub(crate) const COUNTED: u8 = 14;
     pub(crate) const CLOCK_READ: u8 = 15;
     pub(crate) const CLOCK_REPLY: u8 = 16;
-    pub(crate) const HORIZON: u8 = 17;
-    pub(crate) const HORIZON_SET: u8 = 18;
+    pub(crate) const FLUSH: u8 = 17;
+    pub(crate) const FLUSHED: u8 = 18;
     pub(crate) const TOPOLOGY: u8 = 19;
-    pub(crate) const FORMING: u8 = 20;
+    pub(crate) const BOOTSTRAP: u8 = 20;
     pub(crate) const PING: u8 = 21;
     pub(crate) const PONG: u8 = 22;
     pub(crate) const GOSSIP: u8 = 23;
-    pub(crate) const KEEP_HINT: u8 = 24;
-    pub(crate) const EXCHANGE: u8 = 25;
-    pub(crate) const UNDERWAY: u8 = 27;
-    pub(crate) const ROUTED: u8 = 28;
-    pub(crate) const OVERTAKEN: u8 = 29;
-    pub(crate) const CHANGE: u8 = 30;
-    pub(crate) const APART: u8 = 31;
-    pub(crate) const HELD: u8 = 32;
-    pub(crate) const SETTLE: u8 = 33;
-    pub(crate) const TAKE_OVER: u8 = 34;
+    pub(crate) const STORE_HINT: u8 = 24;
+    pub(crate) const ANTI_ENTROPY: u8 = 25;
+    pub(crate) const IN_PROGRESS: u8 = 27;
+    pub(crate) const ROUTING_EPOCH: u8 = 28;
+    pub(crate) const SUPERSEDED: u8 = 29;
+    pub(crate) const CAS: u8 = 30;
+    pub(crate) const CONFLICT: u8 = 31;
+    pub(crate) const CAS_PREPARED: u8 = 32;
+    pub(crate) const CAS_DECISION: u8 = 33;
+    pub(crate) const FAILOVER: u8 = 34;
     pub(crate) const CLOSING: u8 = 35;
-    pub(crate) const ASK_CHANGES: u8 = 36;
+    pub(crate) const CHANGES_REQUEST: u8 = 36;
     pub(crate) const CHANGES: u8 = 37;
-    pub(crate) const PURGE: u8 = 40;
-    pub(crate) const DECIDE: u8 = 41;
-    pub(crate) const USED: u8 = 42;
+    pub(crate) const TOMBSTONE_GC: u8 = 40;
+    pub(crate) const RING_PAXOS: u8 = 41;
+    pub(crate) const KEY_USAGE: u8 = 42;
     pub(crate) const PREPARE: u8 = 43;
     pub(crate) const PREPARED: u8 = 44;
     pub(crate) const CANCEL: u8 = 45;
     pub(crate) const PAXOS: u8 = 46;
     pub(crate) const VOTED: u8 = 47;
     pub(crate) const FORGET: u8 = 48;
-    pub(crate) const CHANNELS: u8 = 50;
-    pub(crate) const TOLD: u8 = 51;
-    pub(crate) const RUN: u8 = 52;
+    pub(crate) const PUB_SUB: u8 = 50;
+    pub(crate) const RPC_REPLY: u8 = 51;
+    pub(crate) const RUN_TRANSACTION: u8 = 52;
 }
 
 /// Flags in the length field of a key that select the projection.
-pub(crate) mod extent {
-    pub(crate) const READY: u32 = 1 << 30;
+pub(crate) mod projection {
+    pub(crate) const WHOLE_IF_READY: u32 = 1 << 30;
     /// The element IDs follow the key.
-    pub(crate) const PLACES: u32 = 1 << 31;
+    pub(crate) const ELEMENTS: u32 = 1 << 31;
 }
 
 /// Flags of a row.
@@ -561,7 +561,7 @@ pub(crate) mod reason {
     pub(crate) const UNAVAILABLE: u8 = 4;
     pub(crate) const TIMEOUT: u8 = 5;
     pub(crate) const DISK_FULL: u8 = 6;
-    pub(crate) const LARGE: u8 = 7;
+    pub(crate) const LARGE_COLLECTION: u8 = 7;
     pub(crate) const BUSY: u8 = 8;
     pub(crate) const IN_DOUBT: u8 = 9;
 }

@@ -2,17 +2,17 @@
 
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet, VersionVector};
 use gyre_storage::{
-    Body, Cell, Change, Changes, Extent, Form, Hlc, KeyCount, KeyRef, KeysPage, Kind, LiveKey, Record, Row,
-    Slot, SlotRun, SlotSet, UnixMillis, Version,
+    Body, Cell, ElementKind, Hlc, KeyChange, KeyChanges, KeyCount, KeyRef, KeysPage, LiveKey, Projection,
+    Record, Row, Slot, SlotRun, SlotSet, StringEncoding, UnixMillis, Version,
 };
 use proptest::prelude::*;
 
 use super::{CasMode, ClockReading, DecodeError, HintTargets, Levels, Message, Reason, RequestId, ScanRange};
 use crate::level::Level;
 use crate::level::{Consistency, Quorums};
-use crate::modify::context::CausalContext;
-use crate::modify::{Modify, ModifyError, ModifyReply};
 use crate::node::NodeId;
+use crate::rmw::context::CausalContext;
+use crate::rmw::{Rmw, RmwError, RmwReply};
 use crate::time::MonoMicros;
 use crate::topology::Databases;
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, Vote};
@@ -35,10 +35,10 @@ fn record() -> impl Strategy<Value = Record> {
     (prop::option::of(register), counters, siblings).prop_map(|(register, counters, siblings)| {
         let register = register.map_or(Record::ABSENT, |(version, expiry, value)| {
             let expiry = expiry.filter(|_| value.is_some()).map(UnixMillis);
-            Record::of_register(version, expiry, value.as_deref())
+            Record::from_register(version, expiry, value.as_deref())
         });
-        let counted = counters.into_iter().fold(register, |record, (actor, version, base, sum)| {
-            record.merge(&Record::of_row(&Row {
+        let with_counters = counters.into_iter().fold(register, |record, (actor, version, base, sum)| {
+            record.merge(&Record::from_row(&Row {
                 key: KeyRef::new(0, b""),
                 cell: Cell::Counter { actor },
                 version,
@@ -46,8 +46,8 @@ fn record() -> impl Strategy<Value = Record> {
                 body: Body::Counter { base, sum },
             }))
         });
-        siblings.into_iter().fold(counted, |record, (actor, version, base, value)| {
-            record.merge(&Record::of_row(&Row {
+        siblings.into_iter().fold(with_counters, |record, (actor, version, base, value)| {
+            record.merge(&Record::from_row(&Row {
                 key: KeyRef::new(0, b""),
                 cell: Cell::Siblings { actor },
                 version,
@@ -91,11 +91,11 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
     let set = set(number | 1, value);
     let mut context = Vec::new();
     let mut seen = VersionVector::default();
-    seen.see(Dot { event: number | 1, actor: *id });
+    seen.observe(Dot { event: number | 1, actor: *id });
     CausalContext { base: version, seen }.encode(&mut context);
     check(match kind {
         0 => {
-            let form = [None, Some(Form::Text), Some(Form::Raw)][value.len() % 3];
+            let form = [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][value.len() % 3];
             let row = row(Cell::Register, Body::string(value, form), expiry);
             Message::Apply { request, row, hints }
         }
@@ -108,59 +108,70 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             Message::Apply { request, row, hints }
         }
         3 => Message::Applied { request },
-        4 if *choice => Message::Overtaken { request, by_change: value.is_empty() },
+        4 if *choice => Message::Superseded { request, by_rmw: value.is_empty() },
         4 => Message::Read {
             request,
             level: Level::strict(Consistency::All),
-            key: key.to(if value.is_empty() { Extent::Ready } else { Extent::Places(value) }),
+            key: key.with_projection(if value.is_empty() {
+                Projection::WholeIfReady
+            } else {
+                Projection::Elements(value)
+            }),
         },
         5 => Message::Found { request, record: record.clone() },
-        6 if *choice => Message::Apart { request },
+        6 if *choice => Message::Conflict { request },
         6 => Message::Digest { request, level: Consistency::Quorum.into(), key },
         7 if *choice => {
             let row = row(Cell::Register, Body::Value(value), expiry);
             let mode =
                 [CasMode::Store, CasMode::Prepare, CasMode::Resolve][usize::try_from(*number % 3).unwrap()];
-            let asked_at = Hlc(*id);
-            Message::Change { request, asked_at, made_from: *number, mode, quorums: Quorums::Strict, row }
+            let requested_at = Hlc(*id);
+            Message::Cas {
+                request,
+                requested_at,
+                expected_digest: *number,
+                mode,
+                quorums: Quorums::Strict,
+                row,
+            }
         }
-        7 => Message::Digested { request, digest: *number },
+        7 => Message::DigestReply { request, digest: *number },
         8 => Message::Repair { request, key, record: record.clone() },
         9 => {
             let quorums = if *choice { Quorums::Strict } else { Quorums::Sloppy };
             let levels = Levels { read: Consistency::One, write: Consistency::All, quorums };
-            Message::Modify {
+            Message::Rmw {
                 request,
                 key,
                 deadline: UnixMillis(*number),
-                asked_at: Hlc(*id),
+                requested_at: Hlc(*id),
                 former_primary: expiry.is_none().then_some(NodeId(7)),
                 may_fail_over: expiry.is_some(),
                 levels,
-                modify: Modify::Append { value, bytes_max: 100 },
+                rmw: Rmw::Append { value, bytes_max: 100 },
             }
         }
-        10 => Message::Modified {
+        10 => Message::RmwResult {
             request,
-            receipt: Some(crate::receipt::Receipt::settled(2)),
-            result: Ok(ModifyReply::Bytes(value.clone())),
+            receipt: Some(crate::receipt::Receipt::finalized(2)),
+            result: Ok(RmwReply::Bytes(value.clone())),
         },
-        11 if *choice => Message::Held { request, held: RequestId(*number) },
+        11 if *choice => Message::CasPrepared { request, prepared_id: RequestId(*number) },
         12 if *choice && expiry.is_none() => {
-            Message::Settle { request, held: RequestId(*number), is_decided: value.is_empty() }
+            Message::CasDecision { request, prepared_id: RequestId(*number), is_commit: value.is_empty() }
         }
-        11 => Message::Modified { request, receipt: None, result: Err(ModifyError::Overflow) },
-        12 if *choice => Message::Routed { epoch: *number },
+        11 => Message::RmwResult { request, receipt: None, result: Err(RmwError::Overflow) },
+        12 if *choice => Message::RoutingEpoch { epoch: *number },
         12 => Message::Failed { request, reason: Reason::Storage },
-        13 if *choice => Message::Failed { request, reason: Reason::DiskFull { needed: *db, taking: 1 } },
+        13 if *choice => Message::Failed { request, reason: Reason::DiskFull { needed: *db, with_space: 1 } },
         13 => Message::Failed { request, reason: Reason::Unavailable { needed: *db, alive: 1 } },
-        14 if *choice => Message::TakeOver { key_hash: *number, asked_at: Hlc(*id) },
+        14 if *choice => Message::Failover { key_hash: *number, requested_at: Hlc(*id) },
         15 if *choice => Message::Closing,
         14 => Message::Failed { request, reason: Reason::Timeout { needed: 2, acked: *db } },
         15 if key.key.is_empty() => Message::Failed { request, reason: Reason::Busy },
         15 if expiry.is_none() => Message::Failed { request, reason: Reason::InDoubt },
         15 => Message::Failed { request, reason: Reason::NotReplica },
-        16 if *choice => Message::Underway { request },
+        16 if *choice => Message::InProgress { request },
         16 => Message::Failed { request, reason: Reason::Overloaded },
         17 => Message::Scan { request, range },
         18 => {
@@ -168,7 +179,7 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
                 name: value.clone(),
                 digest: *number,
                 expiry,
-                kind: Kind::of_code(number.to_le_bytes()[0] % 4 + 1),
+                kind: ElementKind::from_code(number.to_le_bytes()[0] % 4 + 1),
             };
             Message::Scanned {
                 request,
@@ -183,31 +194,31 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
             let count = KeyCount { keys: *number, expiring: *id, ttl_ms: 3 };
             Message::Counted { request, counts: vec![count; usize::from(*db)] }
         }
-        21 if *choice => Message::AskChanges { asked_at: MonoMicros(*id), process: *number, from: 7 },
+        21 if *choice => Message::ChangesRequest { requested_at: MonoMicros(*id), process: *number, from: 7 },
         22 if *choice => {
-            let change = |name: u64| Change { db: *db, key: name.to_string().into(), version };
+            let change = |name: u64| KeyChange { db: *db, key: name.to_string().into(), version };
             let known = option.map(|name| vec![change(name); usize::from(*db)]);
-            let changes = Changes { next: *number, known };
-            Message::Changes { asked_at: MonoMicros(*id), process: 3, changes }
+            let changes = KeyChanges { next: *number, changes: known };
+            Message::Changes { requested_at: MonoMicros(*id), process: 3, changes }
         }
         21 => Message::ClockRead { request },
         22 => Message::ClockReply { request, clock: Hlc(*number) },
         23 => {
             let databases = Databases { first: db / 2, last: *db };
-            Message::Horizon { request, databases, version }
+            Message::Flush { request, databases, version }
         }
-        24 => Message::HorizonSet { request },
-        25 if *choice => Message::Channels { request, bytes: value },
-        26 if *choice => Message::Told { request, bytes: value },
+        24 => Message::Flushed { request },
+        25 if *choice => Message::PubSub { request, bytes: value },
+        26 if *choice => Message::RpcReply { request, bytes: value },
         25 => Message::Topology { bytes: value },
-        26 => Message::Forming { bytes: value },
+        26 => Message::Bootstrap { bytes: value },
         27 => Message::Gossip { bytes: value },
         28 => Message::Ping { nonce: *number },
-        29 if *choice => Message::Decide { bytes: value },
-        29 => Message::KeepHint { target: NodeId(*number), key, missed: version },
-        30 if *choice => Message::Purge { bytes: value },
-        30 if number % 2 == 0 => Message::Used { bytes: value },
-        30 => Message::Exchange { bytes: value },
+        29 if *choice => Message::RingPaxos { bytes: value },
+        29 => Message::StoreHint { target: NodeId(*number), key, missed: version },
+        30 if *choice => Message::TombstoneGc { bytes: value },
+        30 if number % 2 == 0 => Message::KeyUsage { bytes: value },
+        30 => Message::AntiEntropy { bytes: value },
         31 => {
             let body = Body::Siblings { base: version, set: &set };
             let row = row(Cell::Siblings { actor: *number }, body, None);
@@ -215,23 +226,23 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
         }
         32 => {
             let levels = Levels::from((Consistency::Quorum, Consistency::One));
-            let modify = match choice {
-                true => Modify::SetSibling { context: &context, value, expiry },
-                false => Modify::DeleteSiblings { context: &context },
+            let rmw = match choice {
+                true => Rmw::SetSibling { context: &context, value, expiry },
+                false => Rmw::DeleteSiblings { context: &context },
             };
-            let (deadline, asked_at) = (UnixMillis(0), Hlc(*number));
-            Message::Modify {
+            let (deadline, requested_at) = (UnixMillis(0), Hlc(*number));
+            Message::Rmw {
                 request,
                 key,
                 deadline,
-                asked_at,
+                requested_at,
                 former_primary: None,
                 may_fail_over: true,
                 levels,
-                modify,
+                rmw,
             }
         }
-        34 if *choice => Message::Run { request, bytes: value },
+        34 if *choice => Message::RunTransaction { request, bytes: value },
         34 => Message::Prepare { request, bytes: &context },
         33 => {
             let (transaction, ballot) = (TransactionId(version), Ballot { round: u32::from(*db), node: *id });
@@ -264,22 +275,22 @@ fn with_message(parts: &Parts, check: impl FnOnce(Message<'_>)) {
 
 proptest! {
     #[test]
-    fn every_message_survives_the_wire(parts in parts()) {
+    fn every_message_round_trips(parts in parts()) {
         with_message(&parts, |message| {
             let bytes = encoded(&message);
-            let is_about_clocks = matches!(message, Message::Ping { .. } | Message::Pong { .. });
-            assert_eq!(Message::is_about_clocks(&bytes), is_about_clocks);
+            let is_ping_or_pong = matches!(message, Message::Ping { .. } | Message::Pong { .. });
+            assert_eq!(Message::is_ping_or_pong(&bytes), is_ping_or_pong);
             assert_eq!(Message::decode(&bytes), Ok(message));
         });
     }
 
     #[test]
-    fn cut_and_bent_messages_never_panic(parts in parts(), cut in any::<prop::sample::Index>(), bend in any::<(prop::sample::Index, u8)>()) {
+    fn truncated_and_corrupted_messages_never_panic(parts in parts(), cut in any::<prop::sample::Index>(), flip in any::<(prop::sample::Index, u8)>()) {
         with_message(&parts, |message| {
             let mut bytes = encoded(&message);
             let _ = Message::decode(&bytes[..cut.index(bytes.len())]);
-            let at = bend.0.index(bytes.len());
-            bytes[at] ^= bend.1;
+            let at = flip.0.index(bytes.len());
+            bytes[at] ^= flip.1;
             let _ = Message::decode(&bytes);
         });
     }
@@ -294,23 +305,23 @@ proptest! {
 }
 
 #[test]
-fn an_unknown_kind_is_told_from_damage() {
+fn an_unknown_kind_is_distinguished_from_corruption() {
     assert_eq!(Message::decode(&[200, 1, 2, 3]), Err(DecodeError::UnknownKind(200)));
     assert_eq!(Message::decode(&[]), Err(DecodeError::Malformed));
     assert_eq!(Message::decode(&[super::kind::PING, 0]), Err(DecodeError::Malformed));
 }
 
 #[test]
-fn a_message_with_bytes_left_over_is_damaged() {
+fn a_message_with_trailing_bytes_is_malformed() {
     let mut bytes = encoded(&Message::Ping { nonce: 1 });
     bytes.push(0);
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
 
 #[test]
-fn databases_that_end_before_they_begin_are_damage() {
+fn an_inverted_database_range_is_malformed() {
     let databases = Databases { first: 2, last: 1 };
-    let bytes = encoded(&Message::Horizon { request: RequestId(1), databases, version: Version::ZERO });
+    let bytes = encoded(&Message::Flush { request: RequestId(1), databases, version: Version::ZERO });
     assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
 }
 
@@ -387,8 +398,8 @@ fn an_apply_names_between_one_and_eight_hint_targets_or_has_no_flag() {
     let count_at = bytes.len() - 7 * 8 - 1;
     assert_eq!(bytes[count_at], 7);
     for count in [0, 6, 8, 255] {
-        let mut bent = bytes.clone();
-        bent[count_at] = count;
-        assert_eq!(Message::decode(&bent), Err(DecodeError::Malformed), "{count}");
+        let mut corrupted = bytes.clone();
+        corrupted[count_at] = count;
+        assert_eq!(Message::decode(&corrupted), Err(DecodeError::Malformed), "{count}");
     }
 }

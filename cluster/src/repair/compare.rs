@@ -4,22 +4,22 @@
 use std::cmp::Ordering;
 use std::mem;
 
-use gyre_storage::tree::{PrefixRange, RangeSum};
+use gyre_storage::tree::{PrefixRange, RangeDigest};
 
 use super::work::{
-    KEYS_MAX, KeyEntry, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split, Want, parts_of,
+    KEYS_MAX, KeyEntry, KeyRequest, LISTS_MAX, LargeKey, PARTS_MAX, PageEnd, SPLITS_MAX, Split, parts_of,
 };
 
 /// A range with at most this many keys is listed instead of split. A list entry costs as much as three
 /// digests.
-const LIST_KEYS: u64 = 8;
+const LIST_KEYS_MAX: u64 = 8;
 /// Target average number of keys per subrange after a split.
 const PART_KEYS: u64 = 4;
 /// If one side has more than this many times the keys of the other, all subranges would differ, so the range
 /// is listed at once.
-const LOPSIDED: u64 = 4;
+const IMBALANCE_RATIO: u64 = 4;
 /// Target number of keys per subrange when a list is too long for one step.
-const CUT_KEYS: u64 = KEYS_MAX as u64 * 7 / 8;
+const LIST_PART_KEYS: u64 = KEYS_MAX as u64 * 7 / 8;
 
 /// The next action for a range whose digests differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,16 +31,16 @@ pub(super) enum Task {
 }
 
 /// The action for `range`, given the digests of both sides; `None` if they are equal.
-pub(super) fn task(range: PrefixRange, mine: RangeSum, theirs: RangeSum) -> Option<Task> {
-    if mine == theirs {
+pub(super) fn task(range: PrefixRange, ours: RangeDigest, theirs: RangeDigest) -> Option<Task> {
+    if ours == theirs {
         return None;
     }
-    let (few, many) = (mine.keys.min(theirs.keys), mine.keys.max(theirs.keys));
+    let (fewer_keys, more_keys) = (ours.keys.min(theirs.keys), ours.keys.max(theirs.keys));
     let prefixes = range.end - range.from;
-    if many <= LIST_KEYS || few.saturating_mul(LOPSIDED) < many || prefixes == 1 {
-        return Some(Task::List(range, many));
+    if more_keys <= LIST_KEYS_MAX || fewer_keys.saturating_mul(IMBALANCE_RATIO) < more_keys || prefixes == 1 {
+        return Some(Task::List(range, more_keys));
     }
-    let parts = (many / PART_KEYS).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
+    let parts = (more_keys / PART_KEYS).clamp(2, u64::from(PARTS_MAX)).min(prefixes);
     // `parts` is at most `PARTS_MAX`, so the conversion cannot fail.
     Some(Task::Split(Split { range, parts: u8::try_from(parts).unwrap_or(PARTS_MAX) }))
 }
@@ -58,7 +58,7 @@ pub(super) enum Batch {
 pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
     let (mut batches, mut splits) = (Vec::new(), Vec::new());
     let (mut lists, mut keys) = (Vec::new(), 0u64);
-    for task in tasks.flat_map(in_steps) {
+    for task in tasks.flat_map(split_long_list) {
         match task {
             Task::Split(split) => {
                 splits.push(split);
@@ -66,14 +66,14 @@ pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
                     batches.push(Batch::Split(mem::take(&mut splits)));
                 }
             }
-            Task::List(range, some) => {
+            Task::List(range, range_keys) => {
                 if lists.len() == LISTS_MAX
-                    || keys.saturating_add(some) > KEYS_MAX as u64 && !lists.is_empty()
+                    || keys.saturating_add(range_keys) > KEYS_MAX as u64 && !lists.is_empty()
                 {
                     batches.push(Batch::List(mem::take(&mut lists), mem::take(&mut keys)));
                 }
                 lists.push(range);
-                keys = keys.saturating_add(some);
+                keys = keys.saturating_add(range_keys);
             }
         }
     }
@@ -82,12 +82,12 @@ pub(super) fn batches(tasks: impl Iterator<Item = Task>) -> Vec<Batch> {
     batches
 }
 
-fn in_steps(task: Task) -> Vec<Task> {
+fn split_long_list(task: Task) -> Vec<Task> {
     match task {
         Task::List(range, keys) if keys > KEYS_MAX as u64 => {
             // Keys are distributed about evenly, so most subranges fit. The peer's key count is untrusted, so
             // cap the number of subranges.
-            let parts = (keys / CUT_KEYS).min(LISTS_MAX as u64).min(range.end - range.from);
+            let parts = (keys / LIST_PART_KEYS).min(LISTS_MAX as u64).min(range.end - range.from);
             parts_of(range, parts).map(|part| Task::List(part, keys / parts)).collect()
         }
         task => vec![task],
@@ -97,8 +97,8 @@ fn in_steps(task: Task) -> Vec<Task> {
 /// The keys that differ, by direction: `pull` from the peer, or `push` to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Difference {
-    pub(super) pull: Vec<Want>,
-    pub(super) push: Vec<Want>,
+    pub(super) pull: Vec<KeyRequest>,
+    pub(super) push: Vec<KeyRequest>,
     /// Large collections, which are compared one at a time so that only the differing elements are sent.
     pub(super) large: Vec<LargeKey>,
 }
@@ -106,14 +106,14 @@ pub(super) struct Difference {
 /// Compares both sides' key lists for `ranges`. Each list is sorted by hash.
 pub(super) fn difference(
     ranges: &[PrefixRange],
-    mine: &[Vec<KeyEntry>],
+    ours: &[Vec<KeyEntry>],
     theirs: &[Vec<KeyEntry>],
 ) -> Difference {
     let mut difference = Difference::default();
-    for ((&range, mine), theirs) in ranges.iter().zip(mine).zip(theirs) {
-        let Hashes { pull, push, large } = of_lists(mine, theirs);
-        difference.pull.extend((!pull.is_empty()).then_some(Want::whole(range, pull)));
-        difference.push.extend((!push.is_empty()).then_some(Want::whole(range, push)));
+    for ((&range, ours), theirs) in ranges.iter().zip(ours).zip(theirs) {
+        let Hashes { pull, push, large } = diff_lists(ours, theirs);
+        difference.pull.extend((!pull.is_empty()).then_some(KeyRequest::new(range, pull)));
+        difference.push.extend((!push.is_empty()).then_some(KeyRequest::new(range, push)));
         difference.large.extend(large.into_iter().map(|hash| LargeKey { range, hash }));
     }
     difference
@@ -129,15 +129,15 @@ struct Hashes {
 
 /// Merges two sorted key lists. If both sides have a key in different states, the side with the newer version
 /// sends first, and the receiver then reports whether it has additional rows.
-fn of_lists(mine: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
+fn diff_lists(ours: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
     let mut hashes = Hashes::default();
-    let (mut mine, mut theirs) = (mine.iter().peekable(), theirs.iter().peekable());
+    let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
     loop {
-        match (mine.peek(), theirs.peek()) {
+        match (ours.peek(), theirs.peek()) {
             (None, None) => return hashes,
             (Some(own), other) if other.is_none_or(|other| own.hash < other.hash) => {
                 if own.is_large { &mut hashes.large } else { &mut hashes.push }.push(own.hash);
-                mine.next();
+                ours.next();
             }
             (own, Some(other)) if own.is_none_or(|own| other.hash < own.hash) => {
                 if other.is_large { &mut hashes.large } else { &mut hashes.pull }.push(other.hash);
@@ -154,7 +154,7 @@ fn of_lists(mine: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
                     };
                     list.push(own.hash);
                 }
-                mine.next();
+                ours.next();
                 theirs.next();
             }
         }
@@ -162,17 +162,20 @@ fn of_lists(mine: &[KeyEntry], theirs: &[KeyEntry]) -> Hashes {
 }
 
 /// Splits `ranges` into the part covered by a page that ends at `next`, and the rest.
-pub(super) fn cut(ranges: &[PrefixRange], next: Option<PageEnd>) -> (Vec<PrefixRange>, Vec<PrefixRange>) {
+pub(super) fn split_at_page_end(
+    ranges: &[PrefixRange],
+    next: Option<PageEnd>,
+) -> (Vec<PrefixRange>, Vec<PrefixRange>) {
     let Some(next) = next else { return (ranges.to_vec(), Vec::new()) };
     let (mut covered, mut rest) = (Vec::new(), Vec::new());
     for (index, &range) in (0u16..).zip(ranges) {
-        let border = match index.cmp(&next.index) {
+        let boundary = match index.cmp(&next.index) {
             Ordering::Less => range.end,
             Ordering::Equal => next.prefix.clamp(range.from, range.end),
             Ordering::Greater => range.from,
         };
-        covered.extend((range.from < border).then_some(PrefixRange { from: range.from, end: border }));
-        rest.extend((border < range.end).then_some(PrefixRange { from: border, end: range.end }));
+        covered.extend((range.from < boundary).then_some(PrefixRange { from: range.from, end: boundary }));
+        rest.extend((boundary < range.end).then_some(PrefixRange { from: boundary, end: range.end }));
     }
     (covered, rest)
 }
@@ -188,8 +191,8 @@ mod tests {
 
     const RANGE: PrefixRange = PrefixRange { from: 100, end: 1_100 };
 
-    fn sum(sum: u64, keys: u64) -> RangeSum {
-        RangeSum { sum, keys }
+    fn sum(sum: u64, keys: u64) -> RangeDigest {
+        RangeDigest { sum, keys }
     }
 
     fn list(keys: &BTreeMap<u64, u64>) -> Vec<KeyEntry> {
@@ -201,13 +204,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_that_differs_goes_one_way_and_no_other(
-            mine in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
+        fn each_differing_key_is_sent_in_exactly_one_direction(
+            ours in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
             theirs in prop::collection::btree_map(0u64..40, 1u64..4, 0..30),
         ) {
-            let Hashes { pull, push, .. } = of_lists(&list(&mine), &list(&theirs));
+            let Hashes { pull, push, .. } = diff_lists(&list(&ours), &list(&theirs));
             for hash in 0..40 {
-                let (own, other) = (mine.get(&hash).copied().unwrap_or(0), theirs.get(&hash).copied().unwrap_or(0));
+                let (own, other) = (ours.get(&hash).copied().unwrap_or(0), theirs.get(&hash).copied().unwrap_or(0));
                 prop_assert_eq!(push.contains(&hash), own > other);
                 prop_assert_eq!(pull.contains(&hash), own < other);
             }
@@ -215,22 +218,22 @@ mod tests {
         }
 
         #[test]
-        fn a_cut_loses_nothing(
-            borders in prop::collection::btree_set(0u64..1_000, 2..12),
+        fn splitting_at_a_page_end_preserves_all_prefixes(
+            boundaries in prop::collection::btree_set(0u64..1_000, 2..12),
             index in 0u16..8,
             prefix in 0u64..1_100,
         ) {
-            let borders: Vec<u64> = borders.into_iter().collect();
+            let boundaries: Vec<u64> = boundaries.into_iter().collect();
             let ranges: Vec<PrefixRange> =
-                borders.chunks_exact(2).map(|pair| PrefixRange { from: pair[0], end: pair[1] }).collect();
-            let (covered, rest) = cut(&ranges, Some(PageEnd { index, prefix }));
+                boundaries.chunks_exact(2).map(|pair| PrefixRange { from: pair[0], end: pair[1] }).collect();
+            let (covered, rest) = split_at_page_end(&ranges, Some(PageEnd { index, prefix }));
             let prefixes = |ranges: &[PrefixRange]| -> Vec<u64> { ranges.iter().flat_map(|r| r.from..r.end).collect() };
             prop_assert_eq!([prefixes(&covered), prefixes(&rest)].concat(), prefixes(&ranges));
         }
     }
 
     #[test]
-    fn equal_sums_are_looked_at_no_closer_and_others_in_as_many_parts_as_there_are_keys_for() {
+    fn equal_ranges_are_skipped_and_others_split_by_key_count() {
         assert_eq!(task(RANGE, sum(7, 9), sum(7, 9)), None);
         let parts = |keys| match task(RANGE, sum(1, keys), sum(2, keys)) {
             Some(Task::Split(split)) => split.parts,
@@ -240,11 +243,15 @@ mod tests {
     }
 
     #[test]
-    fn what_one_side_lacks_almost_wholly_is_listed_at_once() {
+    fn a_range_that_one_side_mostly_lacks_is_listed_without_splitting() {
         assert_eq!(task(RANGE, sum(0, 0), sum(2, 50_000)), Some(Task::List(RANGE, 50_000)));
         assert_eq!(task(RANGE, sum(5, 100), sum(2, 20)), Some(Task::List(RANGE, 100)));
         let one = PrefixRange { from: 3, end: 4 };
-        assert_eq!(task(one, sum(5, 100), sum(2, 100)), Some(Task::List(one, 100)), "a single prefix cannot be split");
+        assert_eq!(
+            task(one, sum(5, 100), sum(2, 100)),
+            Some(Task::List(one, 100)),
+            "a single prefix cannot be split"
+        );
     }
 
     fn tasks() -> impl Strategy<Value = Vec<Task>> {
@@ -263,13 +270,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn batches_lose_nothing_and_fit_a_step(tasks in tasks()) {
+        fn batches_preserve_all_tasks_and_fit_in_a_step(tasks in tasks()) {
             let (mut splits, mut lists) = (Vec::new(), Vec::new());
             for batch in batches(tasks.iter().copied()) {
                 match batch {
-                    Batch::Split(some) => {
-                        prop_assert!((1..=SPLITS_MAX).contains(&some.len()));
-                        splits.extend(some.into_iter().map(Task::Split));
+                    Batch::Split(batch_splits) => {
+                        prop_assert!((1..=SPLITS_MAX).contains(&batch_splits.len()));
+                        splits.extend(batch_splits.into_iter().map(Task::Split));
                     }
                     Batch::List(ranges, keys) => {
                         prop_assert!((1..=LISTS_MAX).contains(&ranges.len()));
@@ -290,10 +297,10 @@ mod tests {
     }
 
     #[test]
-    fn a_long_list_is_cut_into_parts_that_fit() {
-        let of = |keys| batches([Task::List(RANGE, keys)].into_iter());
-        assert_eq!(of(512), [Batch::List(vec![RANGE], 512)]);
-        let batches = of(10_000);
+    fn a_long_list_is_split_into_parts_that_fit() {
+        let batches_for = |keys| batches([Task::List(RANGE, keys)].into_iter());
+        assert_eq!(batches_for(512), [Batch::List(vec![RANGE], 512)]);
+        let batches = batches_for(10_000);
         assert_eq!(batches.len(), 22);
         assert!(batches.iter().all(|batch| matches!(batch, Batch::List(_, 454))), "{batches:?}");
     }
@@ -302,10 +309,10 @@ mod tests {
     fn parts_cover_their_range() {
         for (from, end, parts) in [(0, 1 << 32, 16), (5, 12, 7), (5, 13, 3)] {
             let split = Split { range: PrefixRange { from, end }, parts };
-            let borders: Vec<u64> = split.iter().flat_map(|part| [part.from, part.end]).collect();
-            assert_eq!((borders.first(), borders.last()), (Some(&from), Some(&end)));
-            assert!(borders.chunks(2).all(|pair| pair[0] < pair[1]));
-            assert!(borders[1..].chunks_exact(2).all(|pair| pair[0] == pair[1]));
+            let boundaries: Vec<u64> = split.iter().flat_map(|part| [part.from, part.end]).collect();
+            assert_eq!((boundaries.first(), boundaries.last()), (Some(&from), Some(&end)));
+            assert!(boundaries.chunks(2).all(|pair| pair[0] < pair[1]));
+            assert!(boundaries[1..].chunks_exact(2).all(|pair| pair[0] == pair[1]));
         }
     }
 }

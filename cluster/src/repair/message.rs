@@ -32,12 +32,14 @@
 //!
 //! Varints are LEB128, and fixed-width integers are little-endian.
 
-use gyre_storage::tree::{PrefixRange, RangeSum};
-use gyre_storage::{Hlc, OUTLINE_MAX, Outline, PREFIX_END, Place, Record, Slot, SlotRun, Unlike, Version};
+use gyre_storage::tree::{PrefixRange, RangeDigest};
+use gyre_storage::{
+    BucketDiff, BucketDigests, DIGEST_BUCKETS_MAX, ElementId, Hlc, PREFIX_END, Record, Slot, SlotRun, Version,
+};
 
 use super::work::{
-    Answer, Entry, KEYS_BELIEVED_MAX, KeyEntry, LISTS_MAX, LargeKey, MARKS_MAX, PARTS_MAX, PageEnd,
-    RECORDS_MAX, SPLITS_MAX, Split, Want, WantElements, Work,
+    ElementsRequest, KEYS_ACCEPTED_MAX, KeyEntry, KeyRecord, KeyRequest, LISTS_MAX, LargeKey, MARKS_MAX,
+    PARTS_MAX, PageEnd, RECORDS_MAX, RepairWork, SPLITS_MAX, Split, WorkOutput,
 };
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
@@ -47,7 +49,7 @@ const RUNS_MAX: usize = 8_192;
 
 /// Why a peer rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum RepairRejection {
     /// In the peer's ring, either the peer or the requester is not a replica of a requested slot.
     #[error("in its ring, the two nodes are not both replicas of the slot")]
     NotReplica,
@@ -62,41 +64,41 @@ pub enum Refusal {
 /// A message of the anti-entropy protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RepairMessage {
-    /// Requests one step. The reply is [`RepairMessage::Answer`] or [`RepairMessage::Refused`].
+    /// Requests one step. The reply is [`RepairMessage::Response`] or [`RepairMessage::Rejected`].
     Request {
         /// Request id, chosen by the requester and echoed in the reply.
         id: u64,
-        work: Work,
+        work: RepairWork,
     },
     /// The result of a step.
-    Answer {
+    Response {
         id: u64,
         /// The id of the replying process. It changes on every restart, in which the node may have lost rows.
-        session: u64,
+        process_id: u64,
         /// The peer's hybrid logical clock at the start of the step.
         clock: Hlc,
-        answer: Answer,
+        output: WorkOutput,
     },
     /// The step was rejected or failed.
-    Refused { id: u64, reason: Refusal },
+    Rejected { id: u64, reason: RepairRejection },
     /// These slots have been synchronized: both sides now hold everything that either held at `clock`, by
     /// both of their clocks.
     Verified {
         /// The id of the receiver's process that took part.
-        session: u64,
+        process_id: u64,
         /// When the comparison started.
         clock: Hlc,
         /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
     /// Asks the pair's initiator to start a session over these slots soon.
-    Wanted {
+    RequestSession {
         /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
     /// An operator's repair request: the receiver is to compare these slots soon, with every peer that shares
     /// any of them.
-    Compare {
+    RepairSlots {
         /// The slots, in ascending order.
         runs: Vec<SlotRun>,
     },
@@ -111,33 +113,33 @@ impl RepairMessage {
                 put_varint(out, *id);
                 put_work(out, work);
             }
-            RepairMessage::Answer { id, session, clock, answer } => {
+            RepairMessage::Response { id, process_id, clock, output } => {
                 out.push(2);
                 put_varint(out, *id);
-                put_u64(out, *session);
+                put_u64(out, *process_id);
                 put_u64(out, clock.0);
-                put_answer(out, answer);
+                put_output(out, output);
             }
-            RepairMessage::Refused { id, reason } => {
+            RepairMessage::Rejected { id, reason } => {
                 out.push(3);
                 put_varint(out, *id);
                 out.push(match reason {
-                    Refusal::NotReplica => 1,
-                    Refusal::Overloaded => 2,
-                    Refusal::Storage => 3,
+                    RepairRejection::NotReplica => 1,
+                    RepairRejection::Overloaded => 2,
+                    RepairRejection::Storage => 3,
                 });
             }
-            RepairMessage::Verified { session, clock, runs } => {
+            RepairMessage::Verified { process_id, clock, runs } => {
                 out.push(4);
-                put_u64(out, *session);
+                put_u64(out, *process_id);
                 put_u64(out, clock.0);
                 put_runs(out, runs);
             }
-            RepairMessage::Wanted { runs } => {
+            RepairMessage::RequestSession { runs } => {
                 out.push(5);
                 put_runs(out, runs);
             }
-            RepairMessage::Compare { runs } => {
+            RepairMessage::RepairSlots { runs } => {
                 out.push(6);
                 put_runs(out, runs);
             }
@@ -147,45 +149,45 @@ impl RepairMessage {
     /// Decodes a message that spans all of `bytes`. Allocation is proportional to the input length.
     pub fn decode(bytes: &[u8]) -> Result<RepairMessage, Malformed> {
         let mut reader = Reader::new(bytes);
-        let message = take_message(&mut reader)?;
+        let message = read_message(&mut reader)?;
         reader.end()?;
         Ok(message)
     }
 }
 
-fn take_message(reader: &mut Reader<'_>) -> Result<RepairMessage, Malformed> {
+fn read_message(reader: &mut Reader<'_>) -> Result<RepairMessage, Malformed> {
     Ok(match reader.u8()? {
-        1 => RepairMessage::Request { id: reader.varint()?, work: take_work(reader)? },
-        2 => RepairMessage::Answer {
+        1 => RepairMessage::Request { id: reader.varint()?, work: read_work(reader)? },
+        2 => RepairMessage::Response {
             id: reader.varint()?,
-            session: reader.u64()?,
+            process_id: reader.u64()?,
             clock: Hlc(reader.u64()?),
-            answer: take_answer(reader)?,
+            output: read_output(reader)?,
         },
-        3 => RepairMessage::Refused {
+        3 => RepairMessage::Rejected {
             id: reader.varint()?,
             reason: match reader.u8()? {
-                1 => Refusal::NotReplica,
-                2 => Refusal::Overloaded,
-                3 => Refusal::Storage,
+                1 => RepairRejection::NotReplica,
+                2 => RepairRejection::Overloaded,
+                3 => RepairRejection::Storage,
                 _ => return Err(Malformed),
             },
         },
         4 => RepairMessage::Verified {
-            session: reader.u64()?,
+            process_id: reader.u64()?,
             clock: Hlc(reader.u64()?),
-            runs: take_runs(reader)?,
+            runs: read_runs(reader)?,
         },
-        5 => RepairMessage::Wanted { runs: take_runs(reader)? },
-        6 => RepairMessage::Compare { runs: take_runs(reader)? },
+        5 => RepairMessage::RequestSession { runs: read_runs(reader)? },
+        6 => RepairMessage::RepairSlots { runs: read_runs(reader)? },
         _ => return Err(Malformed),
     })
 }
 
-fn put_work(out: &mut Vec<u8>, work: &Work) {
-    let mut ranges = Ranges::default();
+fn put_work(out: &mut Vec<u8>, work: &RepairWork) {
+    let mut ranges = RangeCodec::default();
     match work {
-        Work::Sums(splits) => {
+        RepairWork::Digests(splits) => {
             out.push(1);
             put_count(out, splits.len());
             for split in splits {
@@ -193,33 +195,36 @@ fn put_work(out: &mut Vec<u8>, work: &Work) {
                 out.push(split.parts);
             }
         }
-        Work::Keys(wanted) => {
+        RepairWork::Keys(listed) => {
             out.push(2);
-            put_count(out, wanted.len());
-            wanted.iter().for_each(|&range| ranges.put(out, range));
+            put_count(out, listed.len());
+            listed.iter().for_each(|&range| ranges.put(out, range));
         }
-        Work::Fetch(wants) => {
+        RepairWork::Fetch(requests) => {
             out.push(3);
-            put_count(out, wants.len());
-            wants.iter().for_each(|want| put_want(out, &mut ranges, want));
+            put_count(out, requests.len());
+            requests.iter().for_each(|request| put_key_request(out, &mut ranges, request));
         }
-        Work::Outline(key) => {
+        RepairWork::BucketDigests(key) => {
             out.push(6);
-            put_large(out, *key);
+            put_large_key(out, *key);
         }
-        Work::Elements(WantElements { key, unlike, from }) => {
+        RepairWork::Elements(ElementsRequest { key, differing_buckets, from }) => {
             out.push(7);
-            put_large(out, *key);
-            out.extend_from_slice(&unlike.buckets.to_le_bytes());
-            put_count(out, unlike.differing.len());
-            unlike.differing.iter().for_each(|bucket| out.extend_from_slice(&bucket.to_le_bytes()));
+            put_large_key(out, *key);
+            out.extend_from_slice(&differing_buckets.buckets.to_le_bytes());
+            put_count(out, differing_buckets.differing.len());
+            differing_buckets
+                .differing
+                .iter()
+                .for_each(|bucket| out.extend_from_slice(&bucket.to_le_bytes()));
             from.put(out);
         }
-        Work::Merge(entries) => {
+        RepairWork::Merge(entries) => {
             out.push(4);
             put_entries(out, entries);
         }
-        Work::Mark(marks) => {
+        RepairWork::Mark(marks) => {
             out.push(5);
             put_count(out, marks.len());
             for (slot, clock) in marks {
@@ -230,46 +235,51 @@ fn put_work(out: &mut Vec<u8>, work: &Work) {
     }
 }
 
-fn take_work(reader: &mut Reader<'_>) -> Result<Work, Malformed> {
-    let mut ranges = Ranges::default();
+fn read_work(reader: &mut Reader<'_>) -> Result<RepairWork, Malformed> {
+    let mut ranges = RangeCodec::default();
     Ok(match reader.u8()? {
-        1 => Work::Sums(reader.list(SPLITS_MAX, |reader| {
-            let (range, parts) = (ranges.take(reader)?, reader.u8()?);
+        1 => RepairWork::Digests(reader.list(SPLITS_MAX, |reader| {
+            let (range, parts) = (ranges.read(reader)?, reader.u8()?);
             if (1..=PARTS_MAX).contains(&parts) { Ok(Split { range, parts }) } else { Err(Malformed) }
         })?),
-        2 => Work::Keys(reader.list(LISTS_MAX, |reader| ranges.take(reader))?),
+        2 => RepairWork::Keys(reader.list(LISTS_MAX, |reader| ranges.read(reader))?),
         3 => {
             let mut left = RECORDS_MAX;
-            Work::Fetch(reader.list(RECORDS_MAX, |reader| take_want(reader, &mut ranges, &mut left))?)
+            RepairWork::Fetch(
+                reader.list(RECORDS_MAX, |reader| read_key_request(reader, &mut ranges, &mut left))?,
+            )
         }
-        4 => Work::Merge(reader.list(RECORDS_MAX, take_entry)?),
-        5 => Work::Mark(reader.list(MARKS_MAX, |reader| Ok((reader.u16()?, Hlc(reader.u64()?))))?),
-        6 => Work::Outline(take_large(reader)?),
-        7 => Work::Elements(WantElements {
-            key: take_large(reader)?,
-            unlike: Unlike { buckets: reader.u16()?, differing: reader.list(OUTLINE_MAX, Reader::u16)? },
-            from: take_element(reader)?,
+        4 => RepairWork::Merge(reader.list(RECORDS_MAX, read_entry)?),
+        5 => RepairWork::Mark(reader.list(MARKS_MAX, |reader| Ok((reader.u16()?, Hlc(reader.u64()?))))?),
+        6 => RepairWork::BucketDigests(read_large_key(reader)?),
+        7 => RepairWork::Elements(ElementsRequest {
+            key: read_large_key(reader)?,
+            differing_buckets: BucketDiff {
+                buckets: reader.u16()?,
+                differing: reader.list(DIGEST_BUCKETS_MAX, Reader::u16)?,
+            },
+            from: read_element(reader)?,
         }),
         _ => return Err(Malformed),
     })
 }
 
-fn put_large(out: &mut Vec<u8>, key: LargeKey) {
-    Ranges::default().put(out, key.range);
+fn put_large_key(out: &mut Vec<u8>, key: LargeKey) {
+    RangeCodec::default().put(out, key.range);
     put_u64(out, key.hash);
 }
 
-fn take_large(reader: &mut Reader<'_>) -> Result<LargeKey, Malformed> {
-    Ok(LargeKey { range: Ranges::default().take(reader)?, hash: reader.u64()? })
+fn read_large_key(reader: &mut Reader<'_>) -> Result<LargeKey, Malformed> {
+    Ok(LargeKey { range: RangeCodec::default().read(reader)?, hash: reader.u64()? })
 }
 
-fn take_element(reader: &mut Reader<'_>) -> Result<Place, Malformed> {
-    Place::all_of(&reader.array::<17>()?).next().ok_or(Malformed)
+fn read_element(reader: &mut Reader<'_>) -> Result<ElementId, Malformed> {
+    ElementId::decode_all(&reader.array::<17>()?).next().ok_or(Malformed)
 }
 
-fn put_want(out: &mut Vec<u8>, ranges: &mut Ranges, want: &Want) {
-    ranges.put(out, want.range);
-    put_numbers(out, &want.hashes);
+fn put_key_request(out: &mut Vec<u8>, ranges: &mut RangeCodec, request: &KeyRequest) {
+    ranges.put(out, request.range);
+    put_numbers(out, &request.hashes);
 }
 
 fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
@@ -277,17 +287,21 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|&number| put_u64(out, number));
 }
 
-/// Decodes a `Want` of at most `left` hashes, and subtracts their number from `left`.
-fn take_want(reader: &mut Reader<'_>, ranges: &mut Ranges, left: &mut usize) -> Result<Want, Malformed> {
-    let range = ranges.take(reader)?;
+/// Decodes a `KeyRequest` of at most `left` hashes, and subtracts their number from `left`.
+fn read_key_request(
+    reader: &mut Reader<'_>,
+    ranges: &mut RangeCodec,
+    left: &mut usize,
+) -> Result<KeyRequest, Malformed> {
+    let range = ranges.read(reader)?;
     let hashes = reader.list(*left, Reader::u64)?;
     *left -= hashes.len();
-    if hashes.is_sorted_by(|a, b| a < b) { Ok(Want { range, hashes }) } else { Err(Malformed) }
+    if hashes.is_sorted_by(|a, b| a < b) { Ok(KeyRequest { range, hashes }) } else { Err(Malformed) }
 }
 
-fn put_answer(out: &mut Vec<u8>, answer: &Answer) {
-    match answer {
-        Answer::Sums(sums) => {
+fn put_output(out: &mut Vec<u8>, output: &WorkOutput) {
+    match output {
+        WorkOutput::Digests(sums) => {
             out.push(1);
             put_count(out, sums.len());
             for sum in sums {
@@ -297,9 +311,9 @@ fn put_answer(out: &mut Vec<u8>, answer: &Answer) {
                 }
             }
         }
-        Answer::Keys { lists, next } => {
+        WorkOutput::Keys { lists, next } => {
             out.push(2);
-            put_place(out, *next);
+            put_page_end(out, *next);
             put_count(out, lists.len());
             for list in lists {
                 put_count(out, list.len());
@@ -312,37 +326,37 @@ fn put_answer(out: &mut Vec<u8>, answer: &Answer) {
                 }
             }
         }
-        Answer::Records { entries, next } => {
+        WorkOutput::Records { entries, next } => {
             out.push(3);
-            put_place(out, *next);
+            put_page_end(out, *next);
             put_entries(out, entries);
         }
-        Answer::Merged(surplus) => {
+        WorkOutput::Merged(with_extra_rows) => {
             out.push(4);
-            put_count(out, surplus.len());
-            surplus.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
+            put_count(out, with_extra_rows.len());
+            with_extra_rows.iter().for_each(|index| out.extend_from_slice(&index.to_le_bytes()));
         }
-        Answer::Marked => out.push(5),
-        Answer::Elements { entry, next } => {
+        WorkOutput::Marked => out.push(5),
+        WorkOutput::Elements { entry, next } => {
             out.push(7);
             put_option(out, *next, |out, next| next.put(out));
             put_entries(out, entry.as_slice());
         }
-        Answer::Outline(Outline(sums)) => {
+        WorkOutput::BucketDigests(BucketDigests(sums)) => {
             out.push(6);
             put_numbers(out, sums);
         }
     }
 }
 
-fn take_answer(reader: &mut Reader<'_>) -> Result<Answer, Malformed> {
+fn read_output(reader: &mut Reader<'_>) -> Result<WorkOutput, Malformed> {
     Ok(match reader.u8()? {
-        1 => Answer::Sums(reader.list(SPLITS_MAX * usize::from(PARTS_MAX), |reader| {
+        1 => WorkOutput::Digests(reader.list(SPLITS_MAX * usize::from(PARTS_MAX), |reader| {
             let keys = reader.varint()?;
-            Ok(RangeSum { sum: if keys > 0 { reader.u64()? } else { 0 }, keys })
+            Ok(RangeDigest { sum: if keys > 0 { reader.u64()? } else { 0 }, keys })
         })?),
         2 => {
-            let (next, mut left) = (take_place(reader)?, KEYS_BELIEVED_MAX);
+            let (next, mut left) = (read_page_end(reader)?, KEYS_ACCEPTED_MAX);
             let lists = reader.list(LISTS_MAX, |reader| {
                 let list = reader.list(left, |reader| {
                     let (hash, digest) = (reader.u64()?, reader.u64()?);
@@ -353,33 +367,37 @@ fn take_answer(reader: &mut Reader<'_>) -> Result<Answer, Malformed> {
                 left -= list.len();
                 Ok(list)
             })?;
-            Answer::Keys { lists, next }
+            WorkOutput::Keys { lists, next }
         }
-        3 => Answer::Records { next: take_place(reader)?, entries: reader.list(RECORDS_MAX, take_entry)? },
-        4 => Answer::Merged(reader.list(RECORDS_MAX, Reader::u16)?),
-        5 => Answer::Marked,
-        6 => Answer::Outline(Outline(reader.list(OUTLINE_MAX, Reader::u64)?)),
-        7 => {
-            Answer::Elements { next: reader.option(take_element)?, entry: reader.list(1, take_entry)?.pop() }
-        }
+        3 => WorkOutput::Records {
+            next: read_page_end(reader)?,
+            entries: reader.list(RECORDS_MAX, read_entry)?,
+        },
+        4 => WorkOutput::Merged(reader.list(RECORDS_MAX, Reader::u16)?),
+        5 => WorkOutput::Marked,
+        6 => WorkOutput::BucketDigests(BucketDigests(reader.list(DIGEST_BUCKETS_MAX, Reader::u64)?)),
+        7 => WorkOutput::Elements {
+            next: reader.option(read_element)?,
+            entry: reader.list(1, read_entry)?.pop(),
+        },
         _ => return Err(Malformed),
     })
 }
 
 /// Delta coder for the ranges of one message: each is relative to the previous one.
 #[derive(Default)]
-struct Ranges {
+struct RangeCodec {
     end: u64,
 }
 
-impl Ranges {
+impl RangeCodec {
     fn put(&mut self, out: &mut Vec<u8>, range: PrefixRange) {
         put_varint(out, range.from.wrapping_sub(self.end) % PREFIX_END);
         put_varint(out, range.end - range.from);
         self.end = range.end;
     }
 
-    fn take(&mut self, reader: &mut Reader<'_>) -> Result<PrefixRange, Malformed> {
+    fn read(&mut self, reader: &mut Reader<'_>) -> Result<PrefixRange, Malformed> {
         let (gap, length) = (reader.varint()?, reader.varint()?);
         if gap >= PREFIX_END || length == 0 || length > PREFIX_END {
             return Err(Malformed);
@@ -390,19 +408,19 @@ impl Ranges {
     }
 }
 
-fn put_place(out: &mut Vec<u8>, place: Option<PageEnd>) {
-    out.push(u8::from(place.is_some()));
-    if let Some(place) = place {
-        out.extend_from_slice(&place.index.to_le_bytes());
-        put_varint(out, place.prefix);
+fn put_page_end(out: &mut Vec<u8>, page_end: Option<PageEnd>) {
+    out.push(u8::from(page_end.is_some()));
+    if let Some(page_end) = page_end {
+        out.extend_from_slice(&page_end.index.to_le_bytes());
+        put_varint(out, page_end.prefix);
     }
 }
 
-fn take_place(reader: &mut Reader<'_>) -> Result<Option<PageEnd>, Malformed> {
+fn read_page_end(reader: &mut Reader<'_>) -> Result<Option<PageEnd>, Malformed> {
     reader.option(|reader| Ok(PageEnd { index: reader.u16()?, prefix: reader.varint()? }))
 }
 
-fn put_entries(out: &mut Vec<u8>, entries: &[Entry]) {
+fn put_entries(out: &mut Vec<u8>, entries: &[KeyRecord]) {
     put_count(out, entries.len());
     for entry in entries {
         out.push(entry.db);
@@ -411,10 +429,10 @@ fn put_entries(out: &mut Vec<u8>, entries: &[Entry]) {
     }
 }
 
-fn take_entry(reader: &mut Reader<'_>) -> Result<Entry, Malformed> {
-    let (db, key) = (reader.u8()?, take_bytes(reader)?.to_vec());
-    let record = Record::decode(take_bytes(reader)?).map_err(|_| Malformed)?;
-    Ok(Entry { db, key, record })
+fn read_entry(reader: &mut Reader<'_>) -> Result<KeyRecord, Malformed> {
+    let (db, key) = (reader.u8()?, read_bytes(reader)?.to_vec());
+    let record = Record::decode(read_bytes(reader)?).map_err(|_| Malformed)?;
+    Ok(KeyRecord { db, key, record })
 }
 
 fn put_runs(out: &mut Vec<u8>, runs: &[SlotRun]) {
@@ -425,14 +443,14 @@ fn put_runs(out: &mut Vec<u8>, runs: &[SlotRun]) {
     }
 }
 
-fn take_runs(reader: &mut Reader<'_>) -> Result<Vec<SlotRun>, Malformed> {
-    let mut least: Slot = 0;
+fn read_runs(reader: &mut Reader<'_>) -> Result<Vec<SlotRun>, Malformed> {
+    let mut min_slot: Slot = 0;
     reader.list(RUNS_MAX, |reader| {
         let run = SlotRun { first: reader.u16()?, last: reader.u16()? };
-        if run.first < least || run.last < run.first || run.last >= gyre_storage::SLOTS {
+        if run.first < min_slot || run.last < run.first || run.last >= gyre_storage::SLOTS {
             return Err(Malformed);
         }
-        least = run.last + 1;
+        min_slot = run.last + 1;
         Ok(run)
     })
 }
@@ -442,7 +460,7 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn take_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
     reader.bytes(length)
 }

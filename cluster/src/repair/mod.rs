@@ -14,30 +14,30 @@
 //!
 //! A hash of both node ids selects the *initiator* of each pair. The other node [serves](serve) individual
 //! steps statelessly. A pair thus runs one session at a time, and the initiator's state is bounded by the
-//! ranges of one descent and the records of one step. A [session](exchange) processes the slots in portions.
-//! A completed portion stays verified if a later one fails, and across restarts ([`Verified`]). One token
+//! ranges of one descent and the records of one step. A [session](session) processes the slots in portions.
+//! A completed portion stays verified if a later one fails, and across restarts ([`VerifiedTimes`]). One token
 //! bucket per node limits both initiated and served steps.
 //!
-//! Marked slots that this node does not replicate are [handled separately](stray): it was the fallback for
+//! Marked slots that this node does not replicate are [handled separately](orphan_handoff): it was the fallback for
 //! all of their replicas.
 //!
 //! This is a state machine. The shell calls [`step`](Repair::step) periodically (see [`wait`](Repair::wait)),
 //! passes in messages and results, and performs the effects.
 
+mod block_order;
 mod compare;
-mod exchange;
 mod message;
-mod pace;
+mod orphan_handoff;
 mod pair;
+mod rate_limiter;
 mod replica;
 mod schedule;
 mod serve;
+mod session;
 mod status;
-mod stray;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod turns;
 mod verified;
 mod work;
 
@@ -47,21 +47,23 @@ use std::time::Duration;
 
 use gyre_storage::{Hlc, Slot, SlotSet};
 
-pub use exchange::{Moved, Trouble};
-pub use message::{Refusal, RepairMessage};
+pub use message::{RepairMessage, RepairRejection};
 pub use replica::ReplicaStore;
-pub use status::{PairState, PairStatus, RepairStatus, Totals};
-pub use verified::{Verified, VerifiedSlot};
-pub use work::{Answer, Entry, KeyEntry, LargeKey, PageEnd, Split, Want, WantElements, Work};
+pub use session::{RepairError, TransferStats};
+pub use status::{PairState, PairStatus, RepairStatus, RepairTotals};
+pub use verified::{VerifiedSlot, VerifiedTimes};
+pub use work::{
+    ElementsRequest, KeyEntry, KeyRecord, KeyRequest, LargeKey, PageEnd, RepairWork, Split, WorkOutput,
+};
 
 use crate::node::NodeId;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
-use pace::Pace;
-use pair::{Pair, drives};
-use serve::Served;
-use stray::Stray;
+use orphan_handoff::OrphanHandoff;
+use pair::{Pair, is_initiator};
+use rate_limiter::RateLimiter;
+use serve::ServeQueue;
 
 /// Default interval between the anti-entropy sessions of a pair of nodes.
 pub const INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
@@ -69,9 +71,9 @@ pub const INTERVAL_DEFAULT: Duration = Duration::from_secs(600);
 /// replay rate.
 pub const RATE_DEFAULT: u32 = 2_000;
 /// Interval between reads of the repair marks.
-const MARKS_EVERY: Duration = Duration::from_secs(5);
+const MARKS_READ_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between periodic saves of the verified times.
-const SAVE_EVERY: Duration = Duration::from_secs(10);
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The settings of anti-entropy.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +81,7 @@ pub struct RepairConfig {
     /// This node.
     pub node: NodeId,
     /// The id of this process. It changes on every restart.
-    pub session: u64,
+    pub process_id: u64,
     /// The actor id for this node's counter cells.
     pub actor: u64,
     /// Interval between the sessions of a pair. If zero, sessions run only on request and for slots marked
@@ -91,24 +93,24 @@ pub struct RepairConfig {
 
 impl RepairConfig {
     /// The default settings.
-    pub fn new(node: NodeId, session: u64, actor: u64) -> RepairConfig {
-        RepairConfig { node, session, actor, interval: INTERVAL_DEFAULT, rate: RATE_DEFAULT }
+    pub fn new(node: NodeId, process_id: u64, actor: u64) -> RepairConfig {
+        RepairConfig { node, process_id, actor, interval: INTERVAL_DEFAULT, rate: RATE_DEFAULT }
     }
 }
 
 /// Matches the result of a step to its request. Opaque to the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WorkId(Asker);
+pub struct WorkId(Requester);
 
 /// The origin of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asker {
-    Exchange {
+enum Requester {
+    Session {
         peer: NodeId,
         id: u64,
     },
     /// The handoff of orphaned rows.
-    Stray {
+    OrphanHandoff {
         id: u64,
     },
     Peer {
@@ -120,36 +122,36 @@ enum Asker {
 
 /// An action for the shell to perform.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Effect {
+pub enum RepairEffect {
     /// Send a message without waiting for a reply.
     Send {
         to: NodeId,
         /// The encoded [`RepairMessage`].
         bytes: Vec<u8>,
     },
-    /// Run this step against the local store, on a thread that may block ([`Work::run`]). Pass the result to
-    /// [`Repair::worked`].
+    /// Run this step against the local store, on a thread that may block ([`RepairWork::run`]). Pass the result to
+    /// [`Repair::on_work_done`].
     Work {
         /// Identifies the result.
-        ticket: WorkId,
-        work: Work,
+        work_id: WorkId,
+        work: RepairWork,
     },
-    /// Read the slots that are marked for repair. Pass the result to [`Repair::marked`].
+    /// Read the slots that are marked for repair. Pass the result to [`Repair::on_marks_read`].
     ReadMarks,
     /// Clear these marks ([`Store::clear_marks`](gyre_storage::Store::clear_marks)). No result is expected.
     ClearMarks(Vec<(Slot, Hlc)>),
     /// Delete these records, which were held for other nodes
-    /// ([`Store::forget`](gyre_storage::Store::forget)). No result is expected.
-    Forget(Vec<Entry>),
+    /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). No result is expected.
+    DeleteRecords(Vec<KeyRecord>),
     /// Persist these verified times, together with every row committed earlier. Pass the result to
-    /// [`Repair::saved`].
+    /// [`Repair::on_saved`].
     Save(Vec<u8>),
     /// Log that a session has ended.
-    Ended {
+    SessionEnded {
         peer: NodeId,
-        moved: Moved,
+        stats: TransferStats,
         /// Why the session was aborted, if it was.
-        trouble: Option<Trouble>,
+        error: Option<RepairError>,
     },
 }
 
@@ -170,90 +172,90 @@ pub struct Repair {
     config: RepairConfig,
     ring: Arc<Ring>,
     /// The slots this node is a replica of.
-    own: SlotSet,
+    own_slots: SlotSet,
     pairs: BTreeMap<NodeId, Pair>,
     /// Live peers, whether or not they share slots with this node.
     up: BTreeSet<NodeId>,
-    /// Expired members ([`crate::topology::Lapse`]). They will rejoin empty, so no handoff waits for them.
-    lapsed: BTreeSet<NodeId>,
-    verified: Verified,
+    /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so no handoff waits for them.
+    expired_members: BTreeSet<NodeId>,
+    verified: VerifiedTimes,
     /// The verified times last persisted, and those being persisted.
-    durable: Arc<Verified>,
-    saving: Option<Verified>,
-    is_changed: bool,
+    durable: Arc<VerifiedTimes>,
+    saving: Option<VerifiedTimes>,
+    needs_save: bool,
     save_at: MonoMicros,
-    pace: Pace,
+    rate_limiter: RateLimiter,
     /// Whether any work is waiting for the rate limiter.
-    is_slowed: bool,
+    is_throttled: bool,
     last_id: u64,
-    served: Served,
-    stray: Option<Stray>,
-    stray_paused_until: MonoMicros,
+    serve_queue: ServeQueue,
+    orphan_handoff: Option<OrphanHandoff>,
+    handoff_paused_until: MonoMicros,
     marks: BTreeMap<Slot, Mark>,
-    marks_at: MonoMicros,
+    read_marks_at: MonoMicros,
     is_reading_marks: bool,
-    totals: Totals,
+    totals: RepairTotals,
 }
 
 impl Repair {
     /// Creates the state machine from the persisted `verified` times. Every node is considered down until
     /// [`peer_up`](Repair::peer_up).
-    pub fn new(config: RepairConfig, ring: Arc<Ring>, verified: Verified, now: MonoMicros) -> Repair {
+    pub fn new(config: RepairConfig, ring: Arc<Ring>, verified: VerifiedTimes, now: MonoMicros) -> Repair {
         let mut repair = Repair {
             config,
             ring: Arc::new(Ring::empty()),
-            own: SlotSet::default(),
+            own_slots: SlotSet::default(),
             pairs: BTreeMap::new(),
             up: BTreeSet::new(),
-            lapsed: BTreeSet::new(),
+            expired_members: BTreeSet::new(),
             durable: Arc::new(verified.clone()),
             verified,
             saving: None,
-            is_changed: false,
+            needs_save: false,
             save_at: now,
-            pace: Pace::new(config.rate, now),
-            is_slowed: false,
+            rate_limiter: RateLimiter::new(config.rate, now),
+            is_throttled: false,
             last_id: 0,
-            served: Served::default(),
-            stray: None,
-            stray_paused_until: now,
+            serve_queue: ServeQueue::default(),
+            orphan_handoff: None,
+            handoff_paused_until: now,
             marks: BTreeMap::new(),
-            marks_at: now,
+            read_marks_at: now,
             is_reading_marks: false,
-            totals: Totals::default(),
+            totals: RepairTotals::default(),
         };
-        repair.use_ring(now, ring);
+        repair.apply_ring(now, ring);
         repair
     }
 
     /// Sets the ring. Aborts the sessions with peers whose shared slots have changed.
-    pub fn set_ring(&mut self, now: MonoMicros, ring: Arc<Ring>, effects: &mut Vec<Effect>) {
+    pub fn set_ring(&mut self, now: MonoMicros, ring: Arc<Ring>, effects: &mut Vec<RepairEffect>) {
         if Arc::ptr_eq(&ring, &self.ring) {
             return;
         }
         let before: Vec<(NodeId, SlotSet)> =
             self.pairs.iter().map(|(&peer, pair)| (peer, pair.shared.clone())).collect();
-        self.use_ring(now, ring);
+        self.apply_ring(now, ring);
         for (peer, shared) in before {
             if self.pairs.get(&peer).is_none_or(|pair| pair.shared != shared) {
-                self.end(now, peer, Some(Trouble::RingChanged), effects);
+                self.end_session(now, peer, Some(RepairError::RingChanged), effects);
             }
         }
         self.pairs.retain(|_, pair| !pair.shared.is_empty());
-        self.stray = None;
+        self.orphan_handoff = None;
     }
 
     /// Sets the expired members, which the handoff of orphaned rows skips.
-    pub fn set_lapsed(&mut self, lapsed: BTreeSet<NodeId>) {
-        self.lapsed = lapsed;
+    pub fn set_expired_members(&mut self, expired_members: BTreeSet<NodeId>) {
+        self.expired_members = expired_members;
     }
 
-    fn use_ring(&mut self, now: MonoMicros, ring: Arc<Ring>) {
+    fn apply_ring(&mut self, now: MonoMicros, ring: Arc<Ring>) {
         let node = self.config.node;
         let mut shared: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
-        self.own = SlotSet::default();
+        self.own_slots = SlotSet::default();
         for slot in (0..gyre_storage::SLOTS).filter(|&slot| ring.is_replica(node, slot)) {
-            self.own.insert(slot);
+            self.own_slots.insert(slot);
             for &other in ring.replicas(slot).iter().filter(|&&other| other != node) {
                 shared.entry(other).or_default().insert(slot);
             }
@@ -262,20 +264,21 @@ impl Repair {
             pair.shared = SlotSet::default();
         }
         for (peer, slots) in shared {
-            let pair = self.pairs.entry(peer).or_insert_with(|| Pair::new(drives(node, peer), peer, now));
+            let pair =
+                self.pairs.entry(peer).or_insert_with(|| Pair::new(is_initiator(node, peer), peer, now));
             pair.is_up = self.up.contains(&peer);
-            pair.wanted.keep(&slots);
+            pair.requested.intersect(&slots);
             pair.shared = slots;
         }
         if !ring.members().is_empty() {
-            self.verified.keep_replicas(&ring, node);
+            self.verified.retain_replicas(&ring, node);
         }
         self.ring = ring;
     }
 
     /// Sets the session interval and the rate, in records per second.
     pub fn set_limits(&mut self, now: MonoMicros, interval: Duration, rate: u32) {
-        self.pace.set_rate(rate);
+        self.rate_limiter.set_rate(rate);
         self.config.rate = rate;
         if interval != self.config.interval {
             self.config.interval = interval;
@@ -292,18 +295,18 @@ impl Repair {
     }
 
     /// Marks `peer` as down. Idempotent.
-    pub fn peer_down(&mut self, now: MonoMicros, peer: NodeId, effects: &mut Vec<Effect>) {
+    pub fn peer_down(&mut self, now: MonoMicros, peer: NodeId, effects: &mut Vec<RepairEffect>) {
         if !self.up.remove(&peer) {
             return;
         }
         if let Some(pair) = self.pairs.get_mut(&peer) {
             pair.is_up = false;
         }
-        self.served.forget(peer);
-        if self.stray.as_ref().is_some_and(|stray| stray.needs(peer)) {
-            self.end_stray(now);
+        self.serve_queue.drop_requests_of(peer);
+        if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.needs(peer)) {
+            self.abort_handoff(now);
         }
-        self.end(now, peer, Some(Trouble::PeerLost), effects);
+        self.end_session(now, peer, Some(RepairError::PeerLost), effects);
     }
 
     /// Schedules anti-entropy for `slots` with every peer that shares any of them. Returns the number of such
@@ -311,31 +314,31 @@ impl Repair {
     pub fn request(&mut self, slots: &SlotSet) -> usize {
         let mut count = 0;
         for pair in self.pairs.values_mut() {
-            let mut wanted = slots.clone();
-            wanted.keep(&pair.shared);
-            count += usize::from(!wanted.is_empty());
-            pair.want(&wanted);
+            let mut requested = slots.clone();
+            requested.intersect(&pair.shared);
+            count += usize::from(!requested.is_empty());
+            pair.request(&requested);
         }
         count
     }
 
     /// Like [`request`](Repair::request), but between all pairs of live replicas of `slots`. Returns the
     /// number of those replicas, which may include this node.
-    pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<Effect>) -> usize {
+    pub fn request_everywhere(&mut self, slots: &SlotSet, effects: &mut Vec<RepairEffect>) -> usize {
         let mut replicas: BTreeSet<NodeId> = BTreeSet::new();
         slots.iter().for_each(|slot| replicas.extend(self.ring.replicas(slot)));
         replicas.retain(|&replica| self.is_up(replica));
         self.request(slots);
         let count = replicas.len();
         replicas.remove(&self.config.node);
-        let message = RepairMessage::Compare { runs: slots.runs() };
+        let message = RepairMessage::RepairSlots { runs: slots.runs() };
         replicas.into_iter().for_each(|replica| self.send(replica, &message, effects));
         count
     }
 
     /// Total bytes of messages received since the start.
     #[must_use]
-    pub fn received(&self) -> u64 {
+    pub fn bytes_received(&self) -> u64 {
         self.totals.bytes_received
     }
 
@@ -349,105 +352,107 @@ impl Repair {
         clock: Hlc,
         from: NodeId,
         bytes: &[u8],
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<RepairEffect>,
     ) -> Result<(), Malformed> {
         let message = RepairMessage::decode(bytes)?;
         self.totals.bytes_received += bytes.len() as u64;
         match message {
-            RepairMessage::Request { id, work } => self.asked(now, clock, from, id, work, effects),
-            RepairMessage::Answer { id, session, clock: theirs, answer } => {
-                self.answered(now, clock, from, id, Ok((session, theirs, answer)), effects);
+            RepairMessage::Request { id, work } => self.on_request(now, clock, from, id, work, effects),
+            RepairMessage::Response { id, process_id, clock: theirs, output } => {
+                self.on_response(now, clock, from, id, Ok((process_id, theirs, output)), effects);
             }
-            RepairMessage::Refused { id, reason } => {
-                self.answered(now, clock, from, id, Err(reason), effects);
+            RepairMessage::Rejected { id, reason } => {
+                self.on_response(now, clock, from, id, Err(reason), effects);
             }
-            RepairMessage::Verified { session, clock, runs } => {
+            RepairMessage::Verified { process_id, clock, runs } => {
                 let Some(pair) = self.pairs.get_mut(&from) else { return Ok(()) };
                 let is_shared = runs.iter().all(|&run| pair.shared.contains_run(run));
-                if session == self.config.session && is_shared {
-                    pair.wanted.subtract(&SlotSet::of(&runs));
+                if process_id == self.config.process_id && is_shared {
+                    pair.requested.subtract(&SlotSet::of(&runs));
                     pair.verified_at = Some(now);
-                    self.verified.note(from, &runs, clock);
-                    self.is_changed = true;
-                    if pair.wanted.is_empty() {
+                    self.verified.record(from, &runs, clock);
+                    self.needs_save = true;
+                    if pair.requested.is_empty() {
                         // All requested slots are done. Save at once, since the requester may be waiting.
                         self.save_at = now;
                     }
                 }
             }
-            RepairMessage::Compare { runs } => {
+            RepairMessage::RepairSlots { runs } => {
                 if self.ring.contains(from) {
                     self.request(&SlotSet::of(&runs));
                 }
             }
-            RepairMessage::Wanted { runs } => {
+            RepairMessage::RequestSession { runs } => {
                 if let Some(pair) = self.pairs.get_mut(&from) {
-                    let mut wanted = SlotSet::of(&runs);
-                    wanted.keep(&pair.shared);
-                    pair.want(&wanted);
+                    let mut requested = SlotSet::of(&runs);
+                    requested.intersect(&pair.shared);
+                    pair.request(&requested);
                 }
             }
         }
-        self.go_on(now, clock, effects);
+        self.resume(now, clock, effects);
         Ok(())
     }
 
     /// Handles the result of a local step; `None` if the store failed.
-    pub fn worked(
+    pub fn on_work_done(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
-        ticket: WorkId,
-        answer: Option<Answer>,
-        effects: &mut Vec<Effect>,
+        work_id: WorkId,
+        output: Option<WorkOutput>,
+        effects: &mut Vec<RepairEffect>,
     ) {
-        match ticket.0 {
-            Asker::Exchange { peer, id } => self.worked_for_exchange(now, clock, peer, id, answer, effects),
-            Asker::Stray { id } => self.worked_for_stray(now, id, answer, effects),
-            Asker::Peer { peer, id, clock } => self.worked_for_peer(peer, id, clock, answer, effects),
+        match work_id.0 {
+            Requester::Session { peer, id } => {
+                self.on_session_work_done(now, clock, peer, id, output, effects);
+            }
+            Requester::OrphanHandoff { id } => self.on_handoff_work_done(now, id, output, effects),
+            Requester::Peer { peer, id, clock } => self.on_peer_work_done(peer, id, clock, output, effects),
         }
-        self.go_on(now, clock, effects);
+        self.resume(now, clock, effects);
     }
 
-    /// Handles the result of [`Effect::ReadMarks`]; `None` if the store failed.
-    pub fn marked(
+    /// Handles the result of [`RepairEffect::ReadMarks`]; `None` if the store failed.
+    pub fn on_marks_read(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
         marks: Option<Vec<(Slot, Hlc)>>,
-        effects: &mut Vec<Effect>,
+        effects: &mut Vec<RepairEffect>,
     ) {
         self.is_reading_marks = false;
         let Some(marks) = marks else { return };
-        let known = std::mem::take(&mut self.marks);
+        let previous = std::mem::take(&mut self.marks);
         let mark = |(slot, value): (Slot, Hlc)| {
-            let same = known.get(&slot).filter(|mark| mark.clock == value).copied();
+            let same = previous.get(&slot).filter(|mark| mark.clock == value).copied();
             (slot, same.unwrap_or(Mark { clock: value, seen: clock, seen_at: now }))
         };
         self.marks = marks.into_iter().map(mark).collect();
-        self.want_marked(effects);
+        self.schedule_marked_slots(effects);
     }
 
-    /// Handles the result of [`Effect::Save`].
-    pub fn saved(&mut self, is_saved: bool) {
+    /// Handles the result of [`RepairEffect::Save`].
+    pub fn on_saved(&mut self, is_saved: bool) {
         let Some(saved) = self.saving.take() else { return };
         if is_saved {
             self.durable = Arc::new(saved);
         } else {
-            self.is_changed = true;
+            self.needs_save = true;
         }
     }
 
     /// The last persisted verified times. They remain valid if this node or its peers crash.
-    pub fn verified(&self) -> &Arc<Verified> {
+    pub fn verified(&self) -> &Arc<VerifiedTimes> {
         &self.durable
     }
 
-    fn send(&mut self, to: NodeId, message: &RepairMessage, effects: &mut Vec<Effect>) {
+    fn send(&mut self, to: NodeId, message: &RepairMessage, effects: &mut Vec<RepairEffect>) {
         let mut bytes = Vec::new();
         message.encode(&mut bytes);
         self.totals.bytes_sent += bytes.len() as u64;
-        effects.push(Effect::Send { to, bytes });
+        effects.push(RepairEffect::Send { to, bytes });
     }
 
     fn next_id(&mut self) -> u64 {

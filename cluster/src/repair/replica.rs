@@ -1,24 +1,24 @@
 //! The storage interface of anti-entropy.
 
-use gyre_storage::tree::{PrefixRange, RangeSum};
+use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{Row, StorageError, Store};
 
 /// A store with Merkle trees. The server uses [`Store`]; the simulation substitutes a faulty implementation.
 pub trait ReplicaStore {
     /// The underlying store, for reads and repair marks.
-    fn held(&self) -> &Store;
+    fn inner(&self) -> &Store;
     /// The Merkle digests of `ranges`, covering all rows stored before the call.
-    fn sums(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeSum>, StorageError>;
+    fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError>;
     /// Stores rows atomically.
     fn store(&self, rows: &[Row<'_>]) -> Result<(), StorageError>;
 }
 
 impl ReplicaStore for Store {
-    fn sums(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeSum>, StorageError> {
-        self.tree_sums(ranges)
+    fn digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
+        self.range_digests(ranges)
     }
 
-    fn held(&self) -> &Store {
+    fn inner(&self) -> &Store {
         self
     }
 

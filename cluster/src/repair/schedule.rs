@@ -5,295 +5,300 @@ use std::time::Duration;
 
 use gyre_storage::{Hlc, Slot, SlotSet};
 
-use super::exchange::{Exchange, Next, PORTION_KEYS_MAX, PORTION_KEYS_MIN, Trouble};
-use super::message::{Refusal, RepairMessage};
-use super::pair::{Pair, Waiting};
-use super::turns::Turns;
-use super::work::{Answer, Work};
-use super::{Asker, Effect, MARKS_EVERY, Repair, SAVE_EVERY, WorkId};
+use super::block_order::BlockOrder;
+use super::message::{RepairMessage, RepairRejection};
+use super::pair::{OutstandingStep, Pair};
+use super::session::{Next, PORTION_KEYS_MAX, PORTION_KEYS_MIN, RepairError, RepairSession};
+use super::work::{RepairWork, WorkOutput};
+use super::{MARKS_READ_INTERVAL, Repair, RepairEffect, Requester, SAVE_INTERVAL, WorkId};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Maximum number of concurrent sessions that a node initiates.
-const EXCHANGES_MAX: usize = 4;
+const SESSIONS_MAX: usize = 4;
 /// Step timeout. A step may have to rehash many keys, and may queue at a peer that serves other nodes.
-const STEP_TIME_MAX: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between repeated session requests to an initiator, which may not know yet that it shares the
 /// slots.
-const ASK_EVERY: Duration = Duration::from_secs(3);
+const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Step interval with and without work that waits for the rate limiter.
 const WAIT_BUSY: Duration = Duration::from_millis(20);
 const WAIT_IDLE: Duration = Duration::from_millis(500);
 
 impl Repair {
     /// Runs everything that is due at `now`. `clock` is this node's hybrid logical clock.
-    pub fn step(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<Effect>) {
-        self.end_late(now, effects);
-        self.begin_due(now, clock);
-        self.ask_drivers(now, effects);
-        if now >= self.marks_at && !self.is_reading_marks {
+    pub fn step(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
+        self.end_timed_out(now, effects);
+        self.start_due_sessions(now, clock);
+        self.request_sessions(now, effects);
+        if now >= self.read_marks_at && !self.is_reading_marks {
             self.is_reading_marks = true;
-            self.marks_at = now + MARKS_EVERY;
-            effects.push(Effect::ReadMarks);
+            self.read_marks_at = now + MARKS_READ_INTERVAL;
+            effects.push(RepairEffect::ReadMarks);
         }
-        self.begin_stray(now);
-        self.go_on(now, clock, effects);
+        self.start_handoff(now);
+        self.resume(now, clock, effects);
         self.save(now, effects);
     }
 
     /// The maximum delay before the next [`step`](Repair::step). Stepping earlier is harmless.
     pub fn wait(&self) -> Duration {
-        if self.is_slowed { WAIT_BUSY } else { WAIT_IDLE }
+        if self.is_throttled { WAIT_BUSY } else { WAIT_IDLE }
     }
 
     /// Resumes all work that waits only for the rate limiter.
-    pub(super) fn go_on(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<Effect>) {
+    pub(super) fn resume(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
         self.serve(now, clock, effects);
-        self.is_slowed = self.served.is_waiting();
+        self.is_throttled = self.serve_queue.is_waiting();
         let peers: Vec<NodeId> =
-            self.pairs.iter().filter(|(_, pair)| pair.exchange.is_some()).map(|(&peer, _)| peer).collect();
+            self.pairs.iter().filter(|(_, pair)| pair.session.is_some()).map(|(&peer, _)| peer).collect();
         for peer in peers {
             self.advance(now, clock, peer, effects);
         }
-        self.advance_stray(now, effects);
+        self.advance_handoff(now, effects);
     }
 
-    fn begin_due(&mut self, now: MonoMicros, clock: Hlc) {
-        let mut running = self.pairs.values().filter(|pair| pair.exchange.is_some()).count();
-        let is_ready =
-            |pair: &Pair| pair.drives && pair.is_up && pair.exchange.is_none() && now >= pair.paused_until;
+    fn start_due_sessions(&mut self, now: MonoMicros, clock: Hlc) {
+        let mut running = self.pairs.values().filter(|pair| pair.session.is_some()).count();
+        let is_ready = |pair: &Pair| {
+            pair.is_initiator && pair.is_up && pair.session.is_none() && now >= pair.paused_until
+        };
         let interval = self.config.interval;
         let mut ready: Vec<(bool, MonoMicros, NodeId)> = Vec::new();
         for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| is_ready(pair)) {
             let is_due = !interval.is_zero() && now >= pair.due_at;
-            if is_due || !pair.wanted.is_empty() {
-                ready.push((pair.wanted.is_empty(), pair.due_at, peer));
+            if is_due || !pair.requested.is_empty() {
+                ready.push((pair.requested.is_empty(), pair.due_at, peer));
             }
         }
         ready.sort_unstable();
         for (_, _, peer) in ready {
-            if running >= EXCHANGES_MAX {
+            if running >= SESSIONS_MAX {
                 return;
             }
             let Some(pair) = self.pairs.get_mut(&peer) else { continue };
-            let mut slots = std::mem::take(&mut pair.wanted);
+            let mut slots = std::mem::take(&mut pair.requested);
             if !interval.is_zero() && now >= pair.due_at {
                 pair.due_at = now + interval;
                 // Skip slots that were verified recently, before a restart or on request.
                 let half = u64::try_from(interval.as_millis() / 2).unwrap_or(u64::MAX);
-                let lately = Hlc::from_millis(clock.millis().saturating_sub(half));
+                let recent = Hlc::from_millis(clock.millis().saturating_sub(half));
                 let mut due = pair.shared.clone();
-                due.subtract(&self.verified.since(peer, lately));
-                slots.add(&due);
+                due.subtract(&self.verified.since(peer, recent));
+                slots.union_with(&due);
             }
             if !slots.is_empty() {
-                let turns = Turns::new(self.config.node, peer, self.ring.members());
+                let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
                 // Seeds that differ in only a few bits start with similar numbers; their forks do not.
                 let random = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
-                pair.exchange = Some(Exchange::new(slots, turns, random, pair.portion_keys_max, now));
+                pair.session =
+                    Some(RepairSession::new(slots, block_order, random, pair.portion_keys_max, now));
                 running += 1;
             }
         }
     }
 
     /// Where the peer is the initiator, asks it to start a session for the wanted slots.
-    fn ask_drivers(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
+    fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
-            let is_silent = pair.asked_at.is_none_or(|at| now.since(at) >= ASK_EVERY);
-            !pair.drives && pair.is_up && !pair.wanted.is_empty() && is_silent
+            let is_retry_due = pair.requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);
+            !pair.is_initiator && pair.is_up && !pair.requested.is_empty() && is_retry_due
         };
         let mut messages = Vec::new();
         for (&peer, pair) in self.pairs.iter_mut().filter(|(_, pair)| is_due(pair)) {
-            pair.asked_at = Some(now);
-            messages.push((peer, RepairMessage::Wanted { runs: pair.wanted.runs() }));
+            pair.requested_at = Some(now);
+            messages.push((peer, RepairMessage::RequestSession { runs: pair.requested.runs() }));
         }
         for (peer, message) in messages {
             self.send(peer, &message, effects);
         }
     }
 
-    fn advance(&mut self, now: MonoMicros, clock: Hlc, peer: NodeId, effects: &mut Vec<Effect>) {
+    fn advance(&mut self, now: MonoMicros, clock: Hlc, peer: NodeId, effects: &mut Vec<RepairEffect>) {
         loop {
             let Some(pair) = self.pairs.get_mut(&peer) else { return };
-            let Some(exchange) = &mut pair.exchange else { return };
-            match exchange.next(now, clock, &mut self.pace) {
+            let Some(session) = &mut pair.session else { return };
+            match session.next(now, clock, &mut self.rate_limiter) {
                 Next::Wait => return,
-                Next::Slow => return self.is_slowed = true,
-                Next::Ask { here, there } => return self.ask(now, peer, here, there, effects),
-                Next::Verified { runs, clock, session } => {
+                Next::Throttled => return self.is_throttled = true,
+                Next::Run { local, remote } => return self.start_step(now, peer, local, remote, effects),
+                Next::Verified { runs, clock, process_id } => {
                     pair.failures = 0;
                     pair.verified_at = Some(now);
-                    self.verified.note(peer, &runs, clock);
-                    self.is_changed = true;
-                    self.send(peer, &RepairMessage::Verified { session, clock, runs }, effects);
+                    self.verified.record(peer, &runs, clock);
+                    self.needs_save = true;
+                    self.send(peer, &RepairMessage::Verified { process_id, clock, runs }, effects);
                 }
-                Next::Done => return self.end(now, peer, None, effects),
+                Next::Done => return self.end_session(now, peer, None, effects),
             }
         }
     }
 
-    fn ask(
+    fn start_step(
         &mut self,
         now: MonoMicros,
         peer: NodeId,
-        here: Option<Work>,
-        there: Option<Work>,
-        effects: &mut Vec<Effect>,
+        local: Option<RepairWork>,
+        remote: Option<RepairWork>,
+        effects: &mut Vec<RepairEffect>,
     ) {
         let id = self.next_id();
         if let Some(pair) = self.pairs.get_mut(&peer) {
-            let until = now + STEP_TIME_MAX;
-            pair.waiting = Some(Waiting { id, here: here.is_some(), there: there.is_some(), until });
+            let deadline = now + STEP_TIMEOUT;
+            pair.outstanding =
+                Some(OutstandingStep { id, local: local.is_some(), remote: remote.is_some(), deadline });
         }
-        if let Some(work) = here {
-            effects.push(Effect::Work { ticket: WorkId(Asker::Exchange { peer, id }), work });
+        if let Some(work) = local {
+            effects.push(RepairEffect::Work { work_id: WorkId(Requester::Session { peer, id }), work });
         }
-        if let Some(work) = there {
+        if let Some(work) = remote {
             self.send(peer, &RepairMessage::Request { id, work }, effects);
         }
     }
 
     /// Handles a peer's reply or rejection.
-    pub(super) fn answered(
+    pub(super) fn on_response(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
         from: NodeId,
         id: u64,
-        answer: Result<(u64, Hlc, Answer), Refusal>,
-        effects: &mut Vec<Effect>,
+        output: Result<(u64, Hlc, WorkOutput), RepairRejection>,
+        effects: &mut Vec<RepairEffect>,
     ) {
-        if self.stray.as_ref().is_some_and(|stray| stray.waits_for(from, id)) {
-            return self.answered_stray(now, answer.ok().map(|(_, _, answer)| answer), effects);
+        if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| orphan_handoff.waits_for(from, id)) {
+            return self.on_handoff_output(now, output.ok().map(|(_, _, output)| output), effects);
         }
         let Some(pair) = self.pairs.get_mut(&from) else { return };
-        let (Some(waiting), Some(exchange)) = (&mut pair.waiting, &mut pair.exchange) else { return };
-        if waiting.id != id || !std::mem::take(&mut waiting.there) {
+        let (Some(outstanding), Some(session)) = (&mut pair.outstanding, &mut pair.session) else { return };
+        if outstanding.id != id || !std::mem::take(&mut outstanding.remote) {
             return;
         }
-        let result = match answer {
-            Ok((session, theirs, answer)) => exchange.answered_there(session, theirs, answer),
-            Err(reason) => Err(Trouble::Refused(reason)),
+        let result = match output {
+            Ok((process_id, theirs, output)) => session.on_remote_output(process_id, theirs, output),
+            Err(reason) => Err(RepairError::Rejected(reason)),
         };
-        self.take(now, clock, from, result, effects);
+        self.handle_step_result(now, clock, from, result, effects);
     }
 
-    pub(super) fn worked_for_exchange(
+    pub(super) fn on_session_work_done(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
         peer: NodeId,
         id: u64,
-        answer: Option<Answer>,
-        effects: &mut Vec<Effect>,
+        output: Option<WorkOutput>,
+        effects: &mut Vec<RepairEffect>,
     ) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        let (Some(waiting), Some(exchange)) = (&mut pair.waiting, &mut pair.exchange) else { return };
-        if waiting.id != id || !std::mem::take(&mut waiting.here) {
+        let (Some(outstanding), Some(session)) = (&mut pair.outstanding, &mut pair.session) else { return };
+        if outstanding.id != id || !std::mem::take(&mut outstanding.local) {
             return;
         }
-        let result = answer.map_or(Err(Trouble::Storage), |answer| exchange.answered_here(answer));
-        self.take(now, clock, peer, result, effects);
+        let result = output.map_or(Err(RepairError::Storage), |output| session.on_local_output(output));
+        self.handle_step_result(now, clock, peer, result, effects);
     }
 
-    fn take(
+    fn handle_step_result(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
         peer: NodeId,
-        result: Result<Option<Next>, Trouble>,
-        effects: &mut Vec<Effect>,
+        result: Result<Option<Next>, RepairError>,
+        effects: &mut Vec<RepairEffect>,
     ) {
         match result {
-            Ok(Some(Next::Ask { here, there })) => self.ask(now, peer, here, there, effects),
+            Ok(Some(Next::Run { local, remote })) => self.start_step(now, peer, local, remote, effects),
             Ok(_) => self.advance(now, clock, peer, effects),
-            Err(trouble) => self.end(now, peer, Some(trouble), effects),
+            Err(error) => self.end_session(now, peer, Some(error), effects),
         }
     }
 
     /// Ends the session with `peer`, if any. Its unfinished slots stay scheduled.
-    pub(super) fn end(
+    pub(super) fn end_session(
         &mut self,
         now: MonoMicros,
         peer: NodeId,
-        trouble: Option<Trouble>,
-        effects: &mut Vec<Effect>,
+        error: Option<RepairError>,
+        effects: &mut Vec<RepairEffect>,
     ) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
-        let Some(exchange) = pair.exchange.take() else { return };
-        pair.waiting = None;
-        let moved = exchange.moved;
-        let mut rest = exchange.into_rest();
-        rest.keep(&pair.shared);
-        pair.wanted.add(&rest);
-        if let Some(trouble) = trouble {
-            pair.pause(now);
-            pair.trouble = Some(trouble);
-            if trouble == Trouble::TimedOut {
+        let Some(session) = pair.session.take() else { return };
+        pair.outstanding = None;
+        let stats = session.stats;
+        let mut unfinished = session.into_unfinished();
+        unfinished.intersect(&pair.shared);
+        pair.requested.union_with(&unfinished);
+        if let Some(error) = error {
+            pair.back_off(now);
+            pair.error = Some(error);
+            if error == RepairError::TimedOut {
                 pair.portion_keys_max = (pair.portion_keys_max / 4).max(PORTION_KEYS_MIN);
             }
             self.totals.failed += 1;
         } else {
             pair.completed += 1;
-            pair.trouble = None;
+            pair.error = None;
             pair.portion_keys_max = (pair.portion_keys_max * 2).min(PORTION_KEYS_MAX);
             self.totals.completed += 1;
             self.save_at = now;
         }
-        self.totals.add(&moved);
-        effects.push(Effect::Ended { peer, moved, trouble });
+        self.totals.add(&stats);
+        effects.push(RepairEffect::SessionEnded { peer, stats, error });
     }
 
-    fn end_late(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
-        let is_late = |waiting: &Waiting| (waiting.here || waiting.there) && now >= waiting.until;
-        let late: Vec<NodeId> = self
+    fn end_timed_out(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
+        let is_timed_out = |outstanding: &OutstandingStep| {
+            (outstanding.local || outstanding.remote) && now >= outstanding.deadline
+        };
+        let timed_out: Vec<NodeId> = self
             .pairs
             .iter()
-            .filter(|(_, pair)| pair.waiting.as_ref().is_some_and(is_late))
+            .filter(|(_, pair)| pair.outstanding.as_ref().is_some_and(is_timed_out))
             .map(|(&peer, _)| peer)
             .collect();
-        for peer in late {
-            self.end(now, peer, Some(Trouble::TimedOut), effects);
+        for peer in timed_out {
+            self.end_session(now, peer, Some(RepairError::TimedOut), effects);
         }
-        if self.stray.as_ref().is_some_and(|stray| now >= stray.until) {
-            self.end_stray(now);
+        if self.orphan_handoff.as_ref().is_some_and(|orphan_handoff| now >= orphan_handoff.deadline) {
+            self.abort_handoff(now);
         }
     }
 
     /// Schedules the slots marked for repair, and clears the marks of slots verified since they were marked.
     /// A slot waits while one of its replicas is down: new marks keep arriving during the outage, and that
     /// replica is most likely the one that missed rows.
-    pub(super) fn want_marked(&mut self, effects: &mut Vec<Effect>) {
-        let mut wanted: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
-        let mut settled: Vec<(Slot, Hlc)> = Vec::new();
-        for (&slot, mark) in self.marks.iter().filter(|(slot, _)| self.own.contains(**slot)) {
+    pub(super) fn schedule_marked_slots(&mut self, effects: &mut Vec<RepairEffect>) {
+        let mut requested: BTreeMap<NodeId, SlotSet> = BTreeMap::new();
+        let mut repaired: Vec<(Slot, Hlc)> = Vec::new();
+        for (&slot, mark) in self.marks.iter().filter(|(slot, _)| self.own_slots.contains(**slot)) {
             let others = self.ring.replicas(slot).iter().filter(|&&other| other != self.config.node);
-            let open: Vec<NodeId> =
-                others.copied().filter(|&other| self.verified.with(slot, other) <= mark.seen).collect();
-            if open.is_empty() {
-                settled.push((slot, mark.clock));
+            let unverified: Vec<NodeId> =
+                others.copied().filter(|&other| self.verified.get(slot, other) <= mark.seen).collect();
+            if unverified.is_empty() {
+                repaired.push((slot, mark.clock));
                 continue;
             }
             if !self.ring.replicas(slot).iter().all(|&replica| self.is_up(replica)) {
                 continue;
             }
-            for peer in open {
-                let is_under_way = self.pairs.get(&peer).and_then(|pair| pair.exchange.as_ref());
-                let is_under_way = is_under_way
-                    .is_some_and(|exchange| exchange.started > mark.seen_at && exchange.covers(slot));
-                if !is_under_way {
-                    wanted.entry(peer).or_default().insert(slot);
+            for peer in unverified {
+                let is_in_progress = self.pairs.get(&peer).and_then(|pair| pair.session.as_ref());
+                let is_in_progress = is_in_progress
+                    .is_some_and(|session| session.started > mark.seen_at && session.covers(slot));
+                if !is_in_progress {
+                    requested.entry(peer).or_default().insert(slot);
                 }
             }
         }
-        for (peer, slots) in wanted {
+        for (peer, slots) in requested {
             if let Some(pair) = self.pairs.get_mut(&peer) {
-                pair.want(&slots);
+                pair.request(&slots);
             }
         }
-        if !settled.is_empty() {
-            self.unmark(&settled);
-            effects.push(Effect::ClearMarks(settled));
+        if !repaired.is_empty() {
+            self.unmark(&repaired);
+            effects.push(RepairEffect::ClearMarks(repaired));
         }
     }
 
@@ -307,13 +312,13 @@ impl Repair {
         node == self.config.node || self.up.contains(&node)
     }
 
-    fn save(&mut self, now: MonoMicros, effects: &mut Vec<Effect>) {
-        if !self.is_changed || self.saving.is_some() || now < self.save_at {
+    fn save(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
+        if !self.needs_save || self.saving.is_some() || now < self.save_at {
             return;
         }
-        self.is_changed = false;
-        self.save_at = now + SAVE_EVERY;
-        effects.push(Effect::Save(self.verified.encode()));
+        self.needs_save = false;
+        self.save_at = now + SAVE_INTERVAL;
+        effects.push(RepairEffect::Save(self.verified.encode()));
         self.saving = Some(self.verified.clone());
     }
 }

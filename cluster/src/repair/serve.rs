@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 
 use gyre_storage::Hlc;
 
-use super::message::{Refusal, RepairMessage};
-use super::work::{Answer, Work, rows_of};
-use super::{Asker, Effect, Repair, WorkId};
+use super::message::{RepairMessage, RepairRejection};
+use super::work::{RepairWork, WorkOutput, count_rows};
+use super::{Repair, RepairEffect, Requester, WorkId};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
@@ -17,16 +17,16 @@ const RUNNING_MAX: usize = 4;
 /// two while it also hands off orphaned rows.
 const WAITING_MAX: usize = 1_024;
 /// Maximum number of queued steps per peer.
-const PEER_MAX: usize = 4;
+const WAITING_PER_PEER_MAX: usize = 4;
 
 /// The queue of steps that peers have requested.
 #[derive(Debug, Default)]
-pub(super) struct Served {
-    waiting: VecDeque<(NodeId, u64, Work)>,
+pub(super) struct ServeQueue {
+    waiting: VecDeque<(NodeId, u64, RepairWork)>,
     running: usize,
 }
 
-impl Served {
+impl ServeQueue {
     /// Whether steps are waiting for the rate limiter, as opposed to the concurrency limit.
     pub(super) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty() && self.running < RUNNING_MAX
@@ -37,93 +37,99 @@ impl Served {
     }
 
     /// Drops the queued steps of `peer`.
-    pub(super) fn forget(&mut self, peer: NodeId) {
+    pub(super) fn drop_requests_of(&mut self, peer: NodeId) {
         self.waiting.retain(|(from, ..)| *from != peer);
     }
 }
 
 impl Repair {
-    pub(super) fn asked(
+    pub(super) fn on_request(
         &mut self,
         now: MonoMicros,
         clock: Hlc,
         from: NodeId,
         id: u64,
-        work: Work,
-        effects: &mut Vec<Effect>,
+        work: RepairWork,
+        effects: &mut Vec<RepairEffect>,
     ) {
-        let waiting = &self.served.waiting;
+        let waiting = &self.serve_queue.waiting;
         if waiting.iter().any(|(peer, other, _)| *peer == from && *other == id) {
             return;
         }
         let is_full = waiting.len() >= WAITING_MAX
-            || waiting.iter().filter(|(peer, ..)| *peer == from).count() >= PEER_MAX;
-        let refusal = match () {
-            () if !self.may_ask(from, &work) => Some(Refusal::NotReplica),
-            () if is_full => Some(Refusal::Overloaded),
+            || waiting.iter().filter(|(peer, ..)| *peer == from).count() >= WAITING_PER_PEER_MAX;
+        let rejection = match () {
+            () if !self.is_authorized(from, &work) => Some(RepairRejection::NotReplica),
+            () if is_full => Some(RepairRejection::Overloaded),
             () => None,
         };
-        if let Some(reason) = refusal {
-            return self.send(from, &RepairMessage::Refused { id, reason }, effects);
+        if let Some(reason) = rejection {
+            return self.send(from, &RepairMessage::Rejected { id, reason }, effects);
         }
-        self.served.waiting.push_back((from, id, work));
+        self.serve_queue.waiting.push_back((from, id, work));
         self.serve(now, clock, effects);
     }
 
     /// Authorizes a request. Only another replica of a slot may read its rows. Any member may send rows and
     /// marks, because it may have been a fallback.
-    fn may_ask(&self, from: NodeId, work: &Work) -> bool {
+    fn is_authorized(&self, from: NodeId, work: &RepairWork) -> bool {
         match work {
-            Work::Merge(_) | Work::Mark(_) => {
-                self.ring.contains(from) && work.lies_within(|run| self.own.contains_run(run))
+            RepairWork::Merge(_) | RepairWork::Mark(_) => {
+                self.ring.contains(from) && work.is_within_slots(|run| self.own_slots.contains_run(run))
             }
-            Work::Sums(_) | Work::Keys(_) | Work::Outline(_) | Work::Elements(_) | Work::Fetch(_) => {
+            RepairWork::Digests(_)
+            | RepairWork::Keys(_)
+            | RepairWork::BucketDigests(_)
+            | RepairWork::Elements(_)
+            | RepairWork::Fetch(_) => {
                 let pair = self.pairs.get(&from);
-                pair.is_some_and(|pair| work.lies_within(|run| pair.shared.contains_run(run)))
+                pair.is_some_and(|pair| work.is_within_slots(|run| pair.shared.contains_run(run)))
             }
         }
     }
 
     /// Starts queued steps, within the rate and concurrency limits.
-    pub(super) fn serve(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<Effect>) {
-        while self.served.running < RUNNING_MAX
-            && !self.served.waiting.is_empty()
-            && self.pace.is_free(now)
-            && let Some((peer, id, work)) = self.served.waiting.pop_front()
+    pub(super) fn serve(&mut self, now: MonoMicros, clock: Hlc, effects: &mut Vec<RepairEffect>) {
+        while self.serve_queue.running < RUNNING_MAX
+            && !self.serve_queue.waiting.is_empty()
+            && self.rate_limiter.has_tokens(now)
+            && let Some((peer, id, work)) = self.serve_queue.waiting.pop_front()
         {
-            self.pace.pay_records(work.records());
-            if let Work::Sums(splits) = &work {
-                self.pace.pay_parts(splits.iter().map(|split| usize::from(split.parts)).sum());
+            self.rate_limiter.charge_records(work.records());
+            if let RepairWork::Digests(splits) = &work {
+                self.rate_limiter.charge_subranges(splits.iter().map(|split| usize::from(split.parts)).sum());
             }
-            if let Work::Merge(entries) = &work {
-                self.totals.rows_received += rows_of(entries);
+            if let RepairWork::Merge(entries) = &work {
+                self.totals.rows_received += count_rows(entries);
             }
-            self.served.running += 1;
-            effects.push(Effect::Work { ticket: WorkId(Asker::Peer { peer, id, clock }), work });
+            self.serve_queue.running += 1;
+            effects.push(RepairEffect::Work { work_id: WorkId(Requester::Peer { peer, id, clock }), work });
         }
     }
 
-    pub(super) fn worked_for_peer(
+    pub(super) fn on_peer_work_done(
         &mut self,
         peer: NodeId,
         id: u64,
         clock: Hlc,
-        answer: Option<Answer>,
-        effects: &mut Vec<Effect>,
+        output: Option<WorkOutput>,
+        effects: &mut Vec<RepairEffect>,
     ) {
-        self.served.running = self.served.running.saturating_sub(1);
+        self.serve_queue.running = self.serve_queue.running.saturating_sub(1);
         self.totals.served += 1;
-        match &answer {
-            Some(Answer::Keys { lists, .. }) => self.pace.pay_keys(lists.iter().map(Vec::len).sum()),
-            Some(Answer::Records { entries, .. }) => {
-                self.totals.rows_sent += rows_of(entries);
+        match &output {
+            Some(WorkOutput::Keys { lists, .. }) => {
+                self.rate_limiter.charge_keys(lists.iter().map(Vec::len).sum());
+            }
+            Some(WorkOutput::Records { entries, .. }) => {
+                self.totals.rows_sent += count_rows(entries);
             }
             _ => {}
         }
-        let session = self.config.session;
-        let message = match answer {
-            Some(answer) => RepairMessage::Answer { id, session, clock, answer },
-            None => RepairMessage::Refused { id, reason: Refusal::Storage },
+        let process_id = self.config.process_id;
+        let message = match output {
+            Some(output) => RepairMessage::Response { id, process_id, clock, output },
+            None => RepairMessage::Rejected { id, reason: RepairRejection::Storage },
         };
         self.send(peer, &message, effects);
     }

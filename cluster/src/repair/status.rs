@@ -3,13 +3,13 @@
 use gyre_storage::{Hlc, Slot};
 
 use super::Repair;
-use super::exchange::{Moved, Trouble};
+use super::session::{RepairError, TransferStats};
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
 /// Monotonic counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct RepairTotals {
     /// Sessions that this node initiated and completed.
     pub completed: u64,
     /// Sessions that it initiated and aborted.
@@ -29,15 +29,15 @@ pub struct Totals {
     /// Steps served for peers.
     pub served: u64,
     /// Marked slots whose orphaned rows were handed off to their replicas.
-    pub strays: u64,
+    pub orphaned_slots: u64,
 }
 
-impl Totals {
-    pub(super) fn add(&mut self, moved: &Moved) {
-        self.rows_sent += moved.rows_pushed;
-        self.rows_received += moved.rows_pulled;
-        self.keys_compared += moved.keys_listed;
-        self.ranges_compared += moved.ranges_compared;
+impl RepairTotals {
+    pub(super) fn add(&mut self, stats: &TransferStats) {
+        self.rows_sent += stats.rows_pushed;
+        self.rows_received += stats.rows_pulled;
+        self.keys_compared += stats.keys_listed;
+        self.ranges_compared += stats.ranges_compared;
     }
 }
 
@@ -50,9 +50,9 @@ pub enum PairState {
         done: usize,
         /// Total number of slots in the session.
         total: usize,
-        moved: Moved,
+        stats: TransferStats,
         /// The duration of the session so far, in milliseconds.
-        for_ms: u64,
+        elapsed_ms: u64,
     },
     /// A session has been requested, and the pair's initiator will start it soon.
     Waiting,
@@ -67,11 +67,11 @@ pub enum PairState {
 pub struct PairStatus {
     pub peer: NodeId,
     /// Whether this node initiates their sessions.
-    pub drives: bool,
+    pub is_initiator: bool,
     /// Number of shared slots.
     pub slots: usize,
     /// Number of slots scheduled for a prompt comparison.
-    pub wanted: usize,
+    pub requested_slots: usize,
     /// The current activity.
     pub state: PairState,
     /// Sessions that this node initiated and completed.
@@ -79,7 +79,7 @@ pub struct PairStatus {
     /// Number of consecutive failed sessions.
     pub failures: u32,
     /// Why the last session was aborted, if it was.
-    pub trouble: Option<Trouble>,
+    pub error: Option<RepairError>,
     /// Milliseconds since any slots were last verified; `None` if none have been since the start.
     pub verified_ms_ago: Option<u64>,
     /// The oldest verified time and its slot. [`Hlc::ZERO`] means never verified.
@@ -91,7 +91,7 @@ pub struct PairStatus {
 pub struct RepairStatus {
     /// One entry per peer.
     pub pairs: Vec<PairStatus>,
-    pub totals: Totals,
+    pub totals: RepairTotals,
     /// Number of slots marked for repair on this node.
     pub marked: usize,
     /// Number of queued steps requested by peers.
@@ -112,30 +112,30 @@ impl Repair {
         let mut totals = self.totals;
         let mut pairs = Vec::new();
         for (&peer, pair) in self.pairs.iter().filter(|(_, pair)| !pair.shared.is_empty()) {
-            let state = match &pair.exchange {
-                Some(exchange) => {
-                    let (done, total) = exchange.progress();
-                    totals.add(&exchange.moved);
-                    let (moved, for_ms) = (exchange.moved, ms(exchange.started));
-                    PairState::Running { done, total, moved, for_ms }
+            let state = match &pair.session {
+                Some(session) => {
+                    let (done, total) = session.progress();
+                    totals.add(&session.stats);
+                    let (stats, elapsed_ms) = (session.stats, ms(session.started));
+                    PairState::Running { done, total, stats, elapsed_ms }
                 }
                 None if !pair.is_up => PairState::Down,
-                None if !pair.wanted.is_empty() => PairState::Waiting,
+                None if !pair.requested.is_empty() => PairState::Waiting,
                 None => PairState::Idle,
             };
             pairs.push(PairStatus {
                 peer,
-                drives: pair.drives,
+                is_initiator: pair.is_initiator,
                 slots: pair.shared.len(),
-                wanted: pair.wanted.len(),
+                requested_slots: pair.requested.len(),
                 state,
                 completed: pair.completed,
                 failures: pair.failures,
-                trouble: pair.trouble,
+                error: pair.error,
                 verified_ms_ago: pair.verified_at.map(ms),
                 oldest: self.verified.oldest(peer, &pair.shared).unwrap_or_default(),
             });
         }
-        RepairStatus { pairs, totals, marked: self.marks.len(), waiting: self.served.waiting_count() }
+        RepairStatus { pairs, totals, marked: self.marks.len(), waiting: self.serve_queue.waiting_count() }
     }
 }

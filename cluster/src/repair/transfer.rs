@@ -4,62 +4,70 @@ use std::collections::{BTreeSet, VecDeque};
 
 use gyre_storage::tree::PrefixRange;
 
-use super::compare::cut;
-use super::work::{Entry, PageEnd, RECORDS_MAX, Want};
+use super::compare::split_at_page_end;
+use super::work::{KeyRecord, KeyRequest, PageEnd, RECORDS_MAX};
 
 /// Keys to transfer in one direction. A key enters the second round if the receiver of its newer rows
 /// reported additional rows. There is no third round.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    wants: VecDeque<(Want, bool)>,
+    requests: VecDeque<(KeyRequest, bool)>,
 }
 
 impl Transfers {
     /// Adds keys of the first round.
-    pub(super) fn add(&mut self, wants: impl IntoIterator<Item = Want>) {
-        self.wants.extend(wants.into_iter().map(|want| (want, false)));
+    pub(super) fn add(&mut self, requests: impl IntoIterator<Item = KeyRequest>) {
+        self.requests.extend(requests.into_iter().map(|request| (request, false)));
     }
 
     /// Adds keys of the second round.
-    pub(super) fn add_last(&mut self, wants: impl IntoIterator<Item = Want>) {
-        self.wants.extend(wants.into_iter().map(|want| (want, true)));
+    pub(super) fn add_second_round(&mut self, requests: impl IntoIterator<Item = KeyRequest>) {
+        self.requests.extend(requests.into_iter().map(|request| (request, true)));
     }
 
     /// Requeues keys that did not fit in a step.
-    pub(super) fn put_back(&mut self, wants: Vec<Want>, is_last: bool) {
-        wants.into_iter().rev().for_each(|want| self.wants.push_front((want, is_last)));
+    pub(super) fn requeue(&mut self, requests: Vec<KeyRequest>, is_second_round: bool) {
+        requests.into_iter().rev().for_each(|request| self.requests.push_front((request, is_second_round)));
     }
 
     /// Takes the keys for the next step, all from the same round, and returns whether that is the second
     /// round.
-    pub(super) fn take(&mut self) -> Option<(Vec<Want>, bool)> {
-        let &(_, is_last) = self.wants.front()?;
-        let (mut taken, mut room) = (Vec::new(), RECORDS_MAX);
-        while let Some((mut want, _)) = self.wants.pop_front_if(|(_, last)| *last == is_last && room > 0) {
-            if want.hashes.len() > room {
-                let rest = Want::whole(want.range, want.hashes.split_off(room));
-                self.wants.push_front((rest, is_last));
+    pub(super) fn take(&mut self) -> Option<(Vec<KeyRequest>, bool)> {
+        let &(_, is_second_round) = self.requests.front()?;
+        let (mut taken, mut capacity) = (Vec::new(), RECORDS_MAX);
+        while let Some((mut request, _)) =
+            self.requests.pop_front_if(|(_, second_round)| *second_round == is_second_round && capacity > 0)
+        {
+            if request.hashes.len() > capacity {
+                let rest = KeyRequest::new(request.range, request.hashes.split_off(capacity));
+                self.requests.push_front((rest, is_second_round));
             }
-            room -= want.hashes.len();
-            taken.push(want);
+            capacity -= request.hashes.len();
+            taken.push(request);
         }
-        Some((taken, is_last))
+        Some((taken, is_second_round))
     }
 }
 
 /// The part of `requests` that remains after a page that returned `entries` and ended at `next`.
-pub(super) fn rest_of(wants: &[Want], next: Option<PageEnd>, entries: &[Entry]) -> Vec<Want> {
+pub(super) fn remaining_requests(
+    requests: &[KeyRequest],
+    next: Option<PageEnd>,
+    entries: &[KeyRecord],
+) -> Vec<KeyRequest> {
     if next.is_none() {
         return Vec::new();
     }
     let found: BTreeSet<u64> = entries.iter().map(|entry| entry.key().hash64()).collect();
-    let (_, ranges) = cut(&wants.iter().map(|want| want.range).collect::<Vec<PrefixRange>>(), next);
+    let (_, ranges) =
+        split_at_page_end(&requests.iter().map(|request| request.range).collect::<Vec<PrefixRange>>(), next);
     // Ranges do not overlap, except that consecutive wants may name different keys of the same range.
-    let rest = wants.iter().flat_map(|want| {
-        let left: Vec<u64> = want.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
-        let is_within = |range: &&PrefixRange| want.range.from <= range.from && range.end == want.range.end;
+    let rest = requests.iter().flat_map(|request| {
+        let left: Vec<u64> = request.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
+        let is_within =
+            |range: &&PrefixRange| request.range.from <= range.from && range.end == request.range.end;
         let range = ranges.iter().find(is_within).copied();
-        range.filter(|_| !left.is_empty()).map(|range| Want::whole(range, left))
+        range.filter(|_| !left.is_empty()).map(|range| KeyRequest::new(range, left))
     });
     rest.collect()
 }

@@ -25,25 +25,25 @@ const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 pub struct VerifiedSlot {
     /// The other replicas of the slot, each with its verified time; [`Hlc::ZERO`] if the pair has never
     /// compared the slot.
-    pub with: Vec<(NodeId, Hlc)>,
+    pub peers: Vec<(NodeId, Hlc)>,
 }
 
 impl VerifiedSlot {
     /// The time up to which the slot is verified against every other replica. [`Hlc::ZERO`] if any has never
     /// been compared; the maximum timestamp if there is no other replica.
-    pub fn before(&self) -> Hlc {
-        self.with.iter().map(|&(_, clock)| clock).min().unwrap_or(Hlc(u64::MAX))
+    pub fn min_time(&self) -> Hlc {
+        self.peers.iter().map(|&(_, clock)| clock).min().unwrap_or(Hlc(u64::MAX))
     }
 }
 
 /// The verified times of one node. For each peer, a sorted list of maximal runs of adjacent slots with the
 /// same time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
+pub struct VerifiedTimes(BTreeMap<NodeId, Vec<(SlotRun, Hlc)>>);
 
-impl Verified {
+impl VerifiedTimes {
     /// Records that `runs` are in sync with `peer` as of `clock`.
-    pub fn note(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
+    pub fn record(&mut self, peer: NodeId, runs: &[SlotRun], clock: Hlc) {
         let known = self.0.entry(peer).or_default();
         for &run in runs {
             raise(known, run, clock);
@@ -51,7 +51,7 @@ impl Verified {
     }
 
     /// The verified time of `slot` with `peer`; [`Hlc::ZERO`] if never verified.
-    pub fn with(&self, slot: Slot, peer: NodeId) -> Hlc {
+    pub fn get(&self, slot: Slot, peer: NodeId) -> Hlc {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
         let at = runs.partition_point(|(run, _)| run.last < slot);
         runs.get(at).filter(|(run, _)| run.first <= slot).map_or(Hlc::ZERO, |&(_, clock)| clock)
@@ -60,22 +60,22 @@ impl Verified {
     /// The verified times of `slot` with its other replicas; `None` if `node` is not a replica of it.
     pub fn slot(&self, ring: &Ring, node: NodeId, slot: Slot) -> Option<VerifiedSlot> {
         let others = ring.replicas(slot).iter().copied().filter(|&other| other != node);
-        let with = others.map(|other| (other, self.with(slot, other))).collect();
-        ring.is_replica(node, slot).then_some(VerifiedSlot { with })
+        let peers = others.map(|other| (other, self.get(slot, other))).collect();
+        ring.is_replica(node, slot).then_some(VerifiedSlot { peers })
     }
 
     /// The slots that are verified with `peer` as of `clock` or later.
     pub fn since(&self, peer: NodeId, clock: Hlc) -> SlotSet {
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
-        let late = runs.iter().filter(|(_, of)| *of >= clock);
-        SlotSet::of(&late.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
+        let recent = runs.iter().filter(|(_, time)| *time >= clock);
+        SlotSet::of(&recent.map(|&(run, _)| run).collect::<Vec<SlotRun>>())
     }
 
     /// The oldest verified time with `peer` among `slots`, and its slot.
     pub fn oldest(&self, peer: NodeId, slots: &SlotSet) -> Option<(Hlc, Slot)> {
-        let mut never = slots.clone();
-        never.subtract(&self.since(peer, Hlc::ZERO));
-        if let Some(slot) = never.iter().next() {
+        let mut unverified = slots.clone();
+        unverified.subtract(&self.since(peer, Hlc::ZERO));
+        if let Some(slot) = unverified.iter().next() {
             return Some((Hlc::ZERO, slot));
         }
         let runs = self.0.get(&peer).map(Vec::as_slice).unwrap_or_default();
@@ -85,17 +85,17 @@ impl Verified {
 
     /// Drops the times of slots that `node` no longer shares with a peer. A peer that becomes a replica again
     /// must be verified again.
-    pub fn keep_replicas(&mut self, ring: &Ring, node: NodeId) {
+    pub fn retain_replicas(&mut self, ring: &Ring, node: NodeId) {
         for (&peer, runs) in &mut self.0 {
-            let mut kept = Vec::new();
+            let mut retained = Vec::new();
             for (slot, clock) in
                 runs.iter().flat_map(|&(run, clock)| run.iter().map(move |slot| (slot, clock)))
             {
                 if ring.is_replica(node, slot) && ring.is_replica(peer, slot) {
-                    push(&mut kept, u32::from(slot), u32::from(slot), clock);
+                    push(&mut retained, u32::from(slot), u32::from(slot), clock);
                 }
             }
-            *runs = kept;
+            *runs = retained;
         }
         self.0.retain(|_, runs| !runs.is_empty());
     }
@@ -118,20 +118,20 @@ impl Verified {
     }
 
     /// Decodes a metadata record that spans all of `bytes`.
-    pub fn decode(bytes: &[u8]) -> Result<Verified, Malformed> {
+    pub fn decode(bytes: &[u8]) -> Result<VerifiedTimes, Malformed> {
         let mut reader = Reader::new(bytes);
         if reader.u8()? != VERSION {
             return Err(Malformed);
         }
         let count = reader.u32()?;
-        let mut verified = Verified::default();
+        let mut verified = VerifiedTimes::default();
         for _ in 0..count {
             let peer = NodeId(reader.u64()?);
             let run = SlotRun { first: reader.u16()?, last: reader.u16()? };
             if run.first > run.last || run.last >= SLOTS {
                 return Err(Malformed);
             }
-            verified.note(peer, &[run], Hlc(reader.u64()?));
+            verified.record(peer, &[run], Hlc(reader.u64()?));
         }
         reader.end()?;
         Ok(verified)
@@ -170,7 +170,7 @@ fn push(runs: &mut Vec<(SlotRun, Hlc)>, first: u32, last: u32, clock: Hlc) {
         return;
     }
     match runs.last_mut() {
-        Some((run, of)) if *of == clock && u32::from(run.last) + 1 == u32::from(first) => run.last = last,
+        Some((run, time)) if *time == clock && u32::from(run.last) + 1 == u32::from(first) => run.last = last,
         _ => runs.push((SlotRun { first, last }, clock)),
     }
 }
@@ -193,24 +193,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_document_is_read_back(
-            notes in prop::collection::vec((1u64..4, 0..SLOTS, 0u16..500, any::<u64>()), 0..20),
+        fn the_encoding_round_trips(
+            updates in prop::collection::vec((1u64..4, 0..SLOTS, 0u16..500, any::<u64>()), 0..20),
         ) {
-            let mut verified = Verified::default();
-            for (peer, first, length, clock) in notes {
-                verified.note(NodeId(peer), &[run(first, first.saturating_add(length).min(SLOTS - 1))], Hlc(clock));
+            let mut verified = VerifiedTimes::default();
+            for (peer, first, length, clock) in updates {
+                verified.record(NodeId(peer), &[run(first, first.saturating_add(length).min(SLOTS - 1))], Hlc(clock));
             }
-            prop_assert_eq!(Verified::decode(&verified.encode()), Ok(verified));
+            prop_assert_eq!(VerifiedTimes::decode(&verified.encode()), Ok(verified));
         }
 
         #[test]
-        fn runs_are_what_a_map_of_slots_would_be(
-            notes in prop::collection::vec((0..60u16, 0..20u16, 1..6u64), 0..12),
-            asked in 0..7u64,
+        fn runs_behave_like_a_map_from_slot_to_time(
+            updates in prop::collection::vec((0..60u16, 0..20u16, 1..6u64), 0..12),
+            cutoff in 0..7u64,
         ) {
-            let (mut verified, mut model, peer) = (Verified::default(), BTreeMap::new(), NodeId(2));
-            for (first, length, clock) in notes {
-                verified.note(peer, &[run(first, first + length)], Hlc(clock));
+            let (mut verified, mut model, peer) = (VerifiedTimes::default(), BTreeMap::new(), NodeId(2));
+            for (first, length, clock) in updates {
+                verified.record(peer, &[run(first, first + length)], Hlc(clock));
                 for slot in first..=first + length {
                     let known = model.entry(slot).or_insert(Hlc::ZERO);
                     *known = Hlc(clock).max(*known);
@@ -218,57 +218,57 @@ mod tests {
             }
             let known = |slot: Slot| model.get(&slot).copied().unwrap_or_default();
             for slot in 0..90 {
-                prop_assert_eq!(verified.with(slot, peer), known(slot), "{}", slot);
+                prop_assert_eq!(verified.get(slot, peer), known(slot), "{}", slot);
             }
-            let late: Vec<Slot> = model.iter().filter(|(_, of)| **of >= Hlc(asked)).map(|(slot, _)| *slot).collect();
-            prop_assert_eq!(verified.since(peer, Hlc(asked)).iter().collect::<Vec<_>>(), late);
+            let recent: Vec<Slot> = model.iter().filter(|(_, time)| **time >= Hlc(cutoff)).map(|(slot, _)| *slot).collect();
+            prop_assert_eq!(verified.since(peer, Hlc(cutoff)).iter().collect::<Vec<_>>(), recent);
             let slots = SlotSet::of(&[run(10, 30)]);
             let oldest = slots.iter().map(|slot| (known(slot), slot)).min();
             prop_assert_eq!(verified.oldest(peer, &slots), oldest);
             let runs = verified.0.get(&peer).cloned().unwrap_or_default();
             prop_assert!(runs.windows(2).all(|pair| {
-                let ((a, of), (b, other)) = (pair[0], pair[1]);
-                a.last < b.first && (a.last + 1 < b.first || of != other)
+                let ((a, time), (b, other)) = (pair[0], pair[1]);
+                a.last < b.first && (a.last + 1 < b.first || time != other)
             }), "runs must be maximal: {:?}", runs);
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = Verified::decode(&bytes);
+            let _ = VerifiedTimes::decode(&bytes);
         }
     }
 
     #[test]
-    fn equal_times_of_neighbours_are_one_entry() {
-        let mut verified = Verified::default();
-        verified.note(NodeId(2), &[run(0, SLOTS - 1)], Hlc(7));
-        verified.note(NodeId(3), &[run(0, SLOTS - 1)], Hlc(7));
+    fn adjacent_slots_with_equal_times_share_one_entry() {
+        let mut verified = VerifiedTimes::default();
+        verified.record(NodeId(2), &[run(0, SLOTS - 1)], Hlc(7));
+        verified.record(NodeId(3), &[run(0, SLOTS - 1)], Hlc(7));
         assert_eq!(verified.encode().len(), 5 + 2 * ENTRY_BYTES);
     }
 
     #[test]
-    fn times_never_fall_and_a_missing_replica_counts_as_never() {
+    fn times_never_decrease_and_an_uncompared_replica_counts_as_zero() {
         let (ring, node) = (ring(3, 3), NodeId(1));
-        let mut verified = Verified::default();
-        verified.note(NodeId(2), &[run(5, 9)], Hlc(7));
-        verified.note(NodeId(2), &[run(9, 9)], Hlc(3));
-        assert_eq!((verified.with(9, NodeId(2)), verified.with(4, NodeId(2))), (Hlc(7), Hlc::ZERO));
-        assert_eq!(verified.slot(&ring, node, 9).unwrap().before(), Hlc::ZERO);
-        verified.note(NodeId(3), &[run(9, 9)], Hlc(5));
-        assert_eq!(verified.slot(&ring, node, 9).unwrap().before(), Hlc(5));
+        let mut verified = VerifiedTimes::default();
+        verified.record(NodeId(2), &[run(5, 9)], Hlc(7));
+        verified.record(NodeId(2), &[run(9, 9)], Hlc(3));
+        assert_eq!((verified.get(9, NodeId(2)), verified.get(4, NodeId(2))), (Hlc(7), Hlc::ZERO));
+        assert_eq!(verified.slot(&ring, node, 9).unwrap().min_time(), Hlc::ZERO);
+        verified.record(NodeId(3), &[run(9, 9)], Hlc(5));
+        assert_eq!(verified.slot(&ring, node, 9).unwrap().min_time(), Hlc(5));
         assert_eq!(verified.slot(&ring, NodeId(4), 9), None, "not a replica");
     }
 
     #[test]
-    fn what_a_new_ring_separates_is_forgotten() {
+    fn times_of_slots_that_are_no_longer_shared_are_dropped() {
         let small = ring(3, 2);
         let slot =
             (0..SLOTS).find(|&slot| small.is_replica(NodeId(1), slot) && small.is_replica(NodeId(2), slot));
         let slot = slot.unwrap();
-        let mut verified = Verified::default();
-        verified.note(NodeId(2), &[run(slot, slot)], Hlc(7));
-        verified.note(NodeId(3), &[run(slot, slot)], Hlc(7));
-        verified.keep_replicas(&small, NodeId(1));
-        assert_eq!([2, 3].map(|peer| verified.with(slot, NodeId(peer))), [Hlc(7), Hlc::ZERO]);
+        let mut verified = VerifiedTimes::default();
+        verified.record(NodeId(2), &[run(slot, slot)], Hlc(7));
+        verified.record(NodeId(3), &[run(slot, slot)], Hlc(7));
+        verified.retain_replicas(&small, NodeId(1));
+        assert_eq!([2, 3].map(|peer| verified.get(slot, NodeId(peer))), [Hlc(7), Hlc::ZERO]);
     }
 }

@@ -1,10 +1,10 @@
 //! The storage operations of an anti-entropy session. Each step is stateless; the initiator runs it locally
 //! or requests it from the peer.
 
-use gyre_storage::tree::{KeyState, PrefixRange, RangeSum};
+use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{
-    ElementsPage, Extent, Hlc, KeyRef, Outline, Place, Record, Row, SLOTS, Slot, SlotRun, StorageError,
-    Store, Unlike, Version,
+    BucketDiff, BucketDigests, ElementId, ElementsPage, Hlc, KeyRef, Projection, Record, Row, SLOTS, Slot,
+    SlotRun, StorageError, Store, Version,
 };
 
 use super::replica::ReplicaStore;
@@ -18,7 +18,7 @@ pub(super) const LISTS_MAX: usize = 128;
 /// Soft limit on the keys listed in one step: a list always includes all keys with its last prefix.
 pub(super) const KEYS_MAX: usize = 512;
 /// Hard limit on the keys accepted in a peer's list. Few keys share a prefix unless they were crafted to.
-pub(super) const KEYS_BELIEVED_MAX: usize = 64 * KEYS_MAX;
+pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * KEYS_MAX;
 /// Maximum number of records sent in one step.
 pub(super) const RECORDS_MAX: usize = 256;
 /// Maximum number of slots marked in one step.
@@ -46,8 +46,8 @@ impl Split {
 /// Divides `range` into `parts` ascending subranges of equal length, up to rounding.
 pub(super) fn parts_of(range: PrefixRange, parts: u64) -> impl Iterator<Item = PrefixRange> {
     let length = range.end - range.from;
-    let border = move |part: u64| range.from + length * part / parts;
-    (0..parts).map(move |part| PrefixRange { from: border(part), end: border(part + 1) })
+    let boundary = move |part: u64| range.from + length * part / parts;
+    (0..parts).map(move |part| PrefixRange { from: boundary(part), end: boundary(part + 1) })
 }
 
 /// An entry of a key list.
@@ -80,16 +80,16 @@ pub struct PageEnd {
 
 /// A request for keys of one range, identified by their hashes in ascending order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct KeyRequest {
     /// The range that contains the keys.
     pub range: PrefixRange,
     pub hashes: Vec<u64>,
 }
 
-impl Want {
+impl KeyRequest {
     /// Requests the keys with these `hashes` in `range`.
-    pub(super) fn whole(range: PrefixRange, hashes: Vec<u64>) -> Want {
-        Want { range, hashes }
+    pub(super) fn new(range: PrefixRange, hashes: Vec<u64>) -> KeyRequest {
+        KeyRequest { range, hashes }
     }
 }
 
@@ -103,32 +103,32 @@ pub struct LargeKey {
 
 /// A request for elements of a large collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantElements {
+pub struct ElementsRequest {
     pub key: LargeKey,
-    pub unlike: Unlike,
+    pub differing_buckets: BucketDiff,
     /// The element ID at which to resume; earlier elements have been sent.
-    pub from: Place,
+    pub from: ElementId,
 }
 
 /// A key with its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct KeyRecord {
     pub db: u8,
     pub key: Vec<u8>,
     /// The newest row of each of its cells.
     pub record: Record,
 }
 
-impl Entry {
+impl KeyRecord {
     /// The key, with its ring position.
     pub fn key(&self) -> KeyRef<'_> {
         KeyRef::new(self.db, &self.key)
     }
 
     /// A request for exactly this key.
-    pub(super) fn want(&self) -> Want {
+    pub(super) fn request(&self) -> KeyRequest {
         let (key, prefix) = (self.key(), u64::from(self.key().prefix()));
-        Want::whole(PrefixRange { from: prefix, end: prefix + 1 }, vec![key.hash64()])
+        KeyRequest::new(PrefixRange { from: prefix, end: prefix + 1 }, vec![key.hash64()])
     }
 
     /// Size of the key and the record, in bytes.
@@ -139,28 +139,28 @@ impl Entry {
 
 /// One step of an anti-entropy session, on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum RepairWork {
     /// Compute the Merkle digests of the subranges of these ranges.
-    Sums(Vec<Split>),
+    Digests(Vec<Split>),
     /// List the keys of these ranges, up to a limit.
     Keys(Vec<PrefixRange>),
     /// Compute the bucket digests of a large collection.
-    Outline(LargeKey),
+    BucketDigests(LargeKey),
     /// Read elements of a large collection, up to a byte limit.
-    Elements(WantElements),
+    Elements(ElementsRequest),
     /// Read the records of these keys, up to a byte limit.
-    Fetch(Vec<Want>),
+    Fetch(Vec<KeyRequest>),
     /// Merge these records, and report the keys for which this node has additional rows.
-    Merge(Vec<Entry>),
+    Merge(Vec<KeyRecord>),
     /// Mark these slots for repair: some node has missed rows in them, up to these timestamps.
     Mark(Vec<(Slot, Hlc)>),
 }
 
-/// The result of a [`Work`] step.
+/// The result of a [`RepairWork`] step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum WorkOutput {
     /// The digest of each subrange, in order.
-    Sums(Vec<RangeSum>),
+    Digests(Vec<RangeDigest>),
     /// A page of key lists.
     Keys {
         /// One list per range, each sorted by hash.
@@ -168,18 +168,18 @@ pub enum Answer {
         /// The end of the page; `None` if it covers all ranges.
         next: Option<PageEnd>,
     },
-    Outline(Outline),
+    BucketDigests(BucketDigests),
     /// A page of elements.
     Elements {
         /// `None` if the key does not exist.
-        entry: Option<Entry>,
+        entry: Option<KeyRecord>,
         /// The start of the next page, if any.
-        next: Option<Place>,
+        next: Option<ElementId>,
     },
     /// A page of records.
     Records {
         /// Ordered by range, then by prefix.
-        entries: Vec<Entry>,
+        entries: Vec<KeyRecord>,
         /// The end of the page; `None` if it covers all requested keys.
         next: Option<PageEnd>,
     },
@@ -190,132 +190,153 @@ pub enum Answer {
     Marked,
 }
 
-impl Work {
+impl RepairWork {
     /// Runs the step. May block on disk I/O.
-    pub fn run(&self, store: &impl ReplicaStore) -> Result<Answer, StorageError> {
+    pub fn run(&self, store: &impl ReplicaStore) -> Result<WorkOutput, StorageError> {
         match self {
-            Work::Sums(splits) => {
+            RepairWork::Digests(splits) => {
                 let parts: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
-                store.sums(&parts).map(Answer::Sums)
+                store.digests(&parts).map(WorkOutput::Digests)
             }
-            Work::Keys(ranges) => keys(store.held(), ranges),
-            Work::Outline(key) => outline(store.held(), *key).map(Answer::Outline),
-            Work::Elements(want) => elements(store.held(), want),
-            Work::Fetch(wants) => fetch(store.held(), wants),
-            Work::Merge(entries) => merge(store, entries).map(Answer::Merged),
-            Work::Mark(marks) => store.held().mark_slots(marks).map(|()| Answer::Marked),
+            RepairWork::Keys(ranges) => keys(store.inner(), ranges),
+            RepairWork::BucketDigests(key) => {
+                bucket_digests(store.inner(), *key).map(WorkOutput::BucketDigests)
+            }
+            RepairWork::Elements(request) => elements(store.inner(), request),
+            RepairWork::Fetch(requests) => fetch(store.inner(), requests),
+            RepairWork::Merge(entries) => merge(store, entries).map(WorkOutput::Merged),
+            RepairWork::Mark(marks) => store.inner().mark_slots(marks).map(|()| WorkOutput::Marked),
         }
     }
 
     /// Whether `is_allowed` accepts every slot that the step touches.
-    pub(super) fn lies_within(&self, may: impl Fn(SlotRun) -> bool) -> bool {
-        let is_within = |range: PrefixRange| SlotRun::touching(range).is_some_and(&may);
+    pub(super) fn is_within_slots(&self, is_allowed: impl Fn(SlotRun) -> bool) -> bool {
+        let is_within = |range: PrefixRange| SlotRun::overlapping(range).is_some_and(&is_allowed);
         match self {
-            Work::Sums(splits) => splits.iter().all(|split| is_within(split.range)),
-            Work::Keys(ranges) => ranges.iter().all(|&range| is_within(range)),
-            Work::Outline(key) | Work::Elements(WantElements { key, .. }) => is_within(key.range),
-            Work::Fetch(wants) => wants.iter().all(|want| is_within(want.range)),
-            Work::Merge(entries) => entries.iter().all(|entry| may(one(entry.key().slot()))),
-            Work::Mark(marks) => marks.iter().all(|&(slot, _)| slot < SLOTS && may(one(slot))),
+            RepairWork::Digests(splits) => splits.iter().all(|split| is_within(split.range)),
+            RepairWork::Keys(ranges) => ranges.iter().all(|&range| is_within(range)),
+            RepairWork::BucketDigests(key) | RepairWork::Elements(ElementsRequest { key, .. }) => {
+                is_within(key.range)
+            }
+            RepairWork::Fetch(requests) => requests.iter().all(|request| is_within(request.range)),
+            RepairWork::Merge(entries) => {
+                entries.iter().all(|entry| is_allowed(single_slot(entry.key().slot())))
+            }
+            RepairWork::Mark(marks) => {
+                marks.iter().all(|&(slot, _)| slot < SLOTS && is_allowed(single_slot(slot)))
+            }
         }
     }
 
     /// Number of records that the step sends or stores.
     pub(super) fn records(&self) -> usize {
         match self {
-            Work::Outline(_) | Work::Elements(_) => 1,
-            Work::Fetch(wants) => keys_of(wants),
-            Work::Merge(entries) => entries.len(),
+            RepairWork::BucketDigests(_) | RepairWork::Elements(_) => 1,
+            RepairWork::Fetch(requests) => count_keys(requests),
+            RepairWork::Merge(entries) => entries.len(),
             _ => 0,
         }
     }
 }
 
-pub(super) fn keys_of(wants: &[Want]) -> usize {
-    wants.iter().map(|want| want.hashes.len()).sum()
+pub(super) fn count_keys(requests: &[KeyRequest]) -> usize {
+    requests.iter().map(|request| request.hashes.len()).sum()
 }
 
 /// Total number of rows in these records.
-pub(super) fn rows_of(entries: &[Entry]) -> u64 {
+pub(super) fn count_rows(entries: &[KeyRecord]) -> u64 {
     entries.iter().map(|entry| entry.record.rows(entry.key()).count() as u64).sum()
 }
 
-fn one(slot: Slot) -> SlotRun {
+fn single_slot(slot: Slot) -> SlotRun {
     SlotRun { first: slot, last: slot }
 }
 
-fn keys(store: &Store, ranges: &[PrefixRange]) -> Result<Answer, StorageError> {
+fn keys(store: &Store, ranges: &[PrefixRange]) -> Result<WorkOutput, StorageError> {
     let (mut lists, mut left) = (Vec::new(), KEYS_MAX);
     for (index, &range) in (0..).zip(ranges) {
         if left == 0 {
-            return Ok(Answer::Keys { lists, next: Some(PageEnd { index, prefix: range.from }) });
+            return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { index, prefix: range.from }) });
         }
         let page = store.key_states(range, left)?;
         left = left.saturating_sub(page.states.len());
         let mut list: Vec<KeyEntry> = page.states.iter().map(KeyEntry::of).collect();
         list.sort_unstable_by_key(|entry| entry.hash);
         // Only crafted keys share a prefix in such numbers. Those with the highest hashes are not compared.
-        list.truncate(KEYS_BELIEVED_MAX - KEYS_MAX);
+        list.truncate(KEYS_ACCEPTED_MAX - KEYS_MAX);
         lists.push(list);
         if let Some(prefix) = page.next {
-            return Ok(Answer::Keys { lists, next: Some(PageEnd { index, prefix }) });
+            return Ok(WorkOutput::Keys { lists, next: Some(PageEnd { index, prefix }) });
         }
     }
-    Ok(Answer::Keys { lists, next: None })
+    Ok(WorkOutput::Keys { lists, next: None })
 }
 
-fn outline(store: &Store, LargeKey { range, hash }: LargeKey) -> Result<Outline, StorageError> {
+fn bucket_digests(store: &Store, LargeKey { range, hash }: LargeKey) -> Result<BucketDigests, StorageError> {
     let name = store.name_of(range, hash)?;
-    name.map_or(Ok(Outline(vec![0])), |(db, key)| store.outline(KeyRef::new(db, &key)))
+    name.map_or(Ok(BucketDigests(vec![0])), |(db, key)| store.bucket_digests(KeyRef::new(db, &key)))
 }
 
-fn elements(store: &Store, want: &WantElements) -> Result<Answer, StorageError> {
-    let Some((db, key)) = store.name_of(want.key.range, want.key.hash)? else {
-        return Ok(Answer::Elements { entry: None, next: None });
+fn elements(store: &Store, request: &ElementsRequest) -> Result<WorkOutput, StorageError> {
+    let Some((db, key)) = store.name_of(request.key.range, request.key.hash)? else {
+        return Ok(WorkOutput::Elements { entry: None, next: None });
     };
-    let ElementsPage { record, next } =
-        store.elements_page(KeyRef::new(db, &key), &want.unlike, want.from, ELEMENTS_BYTES_MAX)?;
-    Ok(Answer::Elements { entry: Some(Entry { db, key, record }), next })
+    let ElementsPage { record, next } = store.elements_page(
+        KeyRef::new(db, &key),
+        &request.differing_buckets,
+        request.from,
+        ELEMENTS_BYTES_MAX,
+    )?;
+    Ok(WorkOutput::Elements { entry: Some(KeyRecord { db, key, record }), next })
 }
 
-fn fetch(store: &Store, wants: &[Want]) -> Result<Answer, StorageError> {
+fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageError> {
     let (mut entries, mut left) = (Vec::new(), BYTES_MAX);
-    for (index, want) in (0..).zip(wants) {
+    for (index, request) in (0..).zip(requests) {
         if left == 0 {
-            return Ok(Answer::Records { entries, next: Some(PageEnd { index, prefix: want.range.from }) });
+            return Ok(WorkOutput::Records {
+                entries,
+                next: Some(PageEnd { index, prefix: request.range.from }),
+            });
         }
-        let page = store.records_of(want.range, &want.hashes, left)?;
-        let found = page.entries.into_iter().map(|(db, key, record)| Entry { db, key, record });
+        let page = store.records_of(request.range, &request.hashes, left)?;
+        let found = page.entries.into_iter().map(|(db, key, record)| KeyRecord { db, key, record });
         // If two keys have the same hash, both are returned.
         for entry in found.take(RECORDS_MAX - entries.len().min(RECORDS_MAX)) {
             left = left.saturating_sub(entry.bytes());
             entries.push(entry);
         }
         if let Some(prefix) = page.next {
-            return Ok(Answer::Records { entries, next: Some(PageEnd { index, prefix }) });
+            return Ok(WorkOutput::Records { entries, next: Some(PageEnd { index, prefix }) });
         }
     }
-    Ok(Answer::Records { entries, next: None })
+    Ok(WorkOutput::Records { entries, next: None })
 }
 
 /// Stores the rows that are missing locally. Concurrent writes need no coordination, because rows commute.
-fn merge(store: &impl ReplicaStore, entries: &[Entry]) -> Result<Vec<u16>, StorageError> {
+fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, StorageError> {
     // For a large collection that is not in memory, assume that each side lacks all of the other's elements.
-    let read = |entry: &Entry| match store.held().read_held(entry.key())? {
-        Some(whole) => Ok((whole, false)),
-        None => Ok((store.held().read_held(entry.key().to(Extent::HEAD))?.unwrap_or_default(), true)),
+    let read = |entry: &KeyRecord| match store.inner().read_for_repair(entry.key())? {
+        Some(record) => Ok((record, false)),
+        None => Ok((
+            store
+                .inner()
+                .read_for_repair(entry.key().with_projection(Projection::NO_ELEMENTS))?
+                .unwrap_or_default(),
+            true,
+        )),
     };
     let own: Vec<(Record, bool)> = entries.iter().map(read).collect::<Result<_, StorageError>>()?;
     let mut rows: Vec<Row<'_>> = Vec::new();
-    let mut surplus = Vec::new();
+    let mut with_extra_rows = Vec::new();
     for ((index, entry), (own, is_large)) in (0..).zip(entries).zip(&own) {
         rows.extend(entry.record.rows_missing_in(own, entry.key()));
         if *is_large || own.rows_missing_in(&entry.record, entry.key()).next().is_some() {
-            surplus.push(index);
+            with_extra_rows.push(index);
         }
     }
     if !rows.is_empty() {
         store.store(&rows)?;
     }
-    Ok(surplus)
+    Ok(with_extra_rows)
 }

@@ -12,7 +12,7 @@ pub struct Coverage {
     /// Slots with a live majority of replicas.
     pub ok: u32,
     /// Slots that keep their majority if any one more replica fails.
-    pub spare: u32,
+    pub redundant: u32,
     /// Slots with a live replica but no majority, which are available at ONE only.
     pub minority: u32,
     /// Slots without any live replica.
@@ -28,8 +28,8 @@ impl Coverage {
 
     /// Whether every slot keeps its majority if any one more node fails.
     #[must_use]
-    pub fn has_spare(&self) -> bool {
-        self.spare == u32::from(SLOTS)
+    pub fn tolerates_one_failure(&self) -> bool {
+        self.redundant == u32::from(SLOTS)
     }
 }
 
@@ -48,7 +48,7 @@ impl Ring {
                 live if live < needed => coverage.minority += slots,
                 _ => coverage.ok += slots,
             }
-            coverage.spare += if live > needed { slots } else { 0 };
+            coverage.redundant += if live > needed { slots } else { 0 };
         }
         coverage
     }
@@ -65,28 +65,28 @@ mod tests {
     }
 
     #[test]
-    fn one_of_three_may_stop_and_no_second_one() {
+    fn three_nodes_tolerate_one_failure_but_not_two() {
         let all = u32::from(SLOTS);
-        let whole = Coverage { assigned: all, ok: all, spare: all, ..Coverage::default() };
-        assert_eq!(coverage(3, &[]), whole);
-        assert_eq!(coverage(3, &[2]), Coverage { spare: 0, ..whole });
-        assert_eq!(coverage(3, &[2, 3]), Coverage { ok: 0, spare: 0, minority: all, ..whole });
-        assert_eq!(coverage(3, &[1, 2, 3]), Coverage { ok: 0, spare: 0, lost: all, ..whole });
+        let healthy = Coverage { assigned: all, ok: all, redundant: all, ..Coverage::default() };
+        assert_eq!(coverage(3, &[]), healthy);
+        assert_eq!(coverage(3, &[2]), Coverage { redundant: 0, ..healthy });
+        assert_eq!(coverage(3, &[2, 3]), Coverage { ok: 0, redundant: 0, minority: all, ..healthy });
+        assert_eq!(coverage(3, &[1, 2, 3]), Coverage { ok: 0, redundant: 0, lost: all, ..healthy });
     }
 
     #[test]
-    fn nobody_may_stop_where_all_are_needed() {
+    fn one_or_two_nodes_tolerate_no_failure() {
         for members in [1, 2] {
             let coverage = coverage(members, &[]);
-            assert!(coverage.is_complete() && !coverage.has_spare(), "{members}");
+            assert!(coverage.is_complete() && !coverage.tolerates_one_failure(), "{members}");
         }
         assert!(!Ring::empty().coverage(|_| true).is_complete());
     }
 
     #[test]
-    fn slots_are_counted_one_by_one_in_a_larger_ring() {
+    fn availability_differs_per_slot_in_a_larger_ring() {
         let (one, two) = (coverage(6, &[2]), coverage(6, &[2, 3]));
-        assert!(one.is_complete() && !one.has_spare() && one.spare > 0);
+        assert!(one.is_complete() && !one.tolerates_one_failure() && one.redundant > 0);
         assert!(two.minority > 0 && two.ok > 0 && two.lost == 0);
         assert_eq!(two.ok + two.minority, u32::from(SLOTS));
     }

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::SLOTS;
 
-use super::{PLACES_MAX, Places, Ring, Vnode, bit, first_places, starts};
+use super::{OwnerMasks, PREFERENCE_LIST_LEN_MAX, Ring, Vnode, bit, prefix_mask, starts};
 use crate::node::NodeId;
 
 impl Ring {
     /// The joint ring of this ring and `next`.
     ///
     /// Each preference list has this ring's replicas in order, followed by those that only `next` has.
-    /// [`Ring::places`] distinguishes them.
+    /// [`Ring::owner_masks`] distinguishes them.
     #[must_use]
     pub fn joined_with(&self, next: &Ring) -> Ring {
         let members: BTreeSet<NodeId> = self.members.iter().chain(&next.members).copied().collect();
@@ -23,30 +23,30 @@ impl Ring {
             members,
             starts: starts(&vnodes),
             vnodes,
-            list_of: Vec::with_capacity(usize::from(SLOTS)),
+            list_index: Vec::with_capacity(usize::from(SLOTS)),
             lists: Vec::new(),
             spans: Vec::new(),
             list_len: self.list_len.min(next.list_len),
         };
         let mut numbers = BTreeMap::new();
         for slot in 0..SLOTS {
-            let pair = |ring: &Ring| ring.list_of.get(usize::from(slot)).copied();
+            let pair = |ring: &Ring| ring.list_index.get(usize::from(slot)).copied();
             let number = *numbers.entry((pair(self), pair(next))).or_insert_with(|| {
-                let (list, places) = join(self.replicas(slot), next.replicas(slot));
-                joint.add_list(&list, places)
+                let (list, masks) = join(self.replicas(slot), next.replicas(slot));
+                joint.add_list(&list, masks)
             });
-            joint.list_of.push(number);
+            joint.list_index.push(number);
         }
         joint
     }
 
-    /// Whether every slot's old and new owners together fit within [`PLACES_MAX`].
+    /// Whether every slot's old and new owners together fit within [`PREFERENCE_LIST_LEN_MAX`].
     #[must_use]
-    pub fn can_turn_into(&self, next: &Ring) -> bool {
+    pub fn can_transition_to(&self, next: &Ring) -> bool {
         (0..SLOTS).all(|slot| {
-            let here = self.replicas(slot);
-            let fresh = next.replicas(slot).iter().filter(|node| !here.contains(node)).count();
-            here.len() + fresh <= PLACES_MAX
+            let current = self.replicas(slot);
+            let added = next.replicas(slot).iter().filter(|node| !current.contains(node)).count();
+            current.len() + added <= PREFERENCE_LIST_LEN_MAX
         })
     }
 
@@ -60,12 +60,12 @@ impl Ring {
 }
 
 /// The owners in `old`, then those only in `new`.
-fn join(old: &[NodeId], new: &[NodeId]) -> (Vec<NodeId>, Places) {
-    let fresh = new.iter().filter(|node| !old.contains(node));
-    let list: Vec<NodeId> = old.iter().chain(fresh).copied().take(PLACES_MAX).collect();
+fn join(old: &[NodeId], new: &[NodeId]) -> (Vec<NodeId>, OwnerMasks) {
+    let added = new.iter().filter(|node| !old.contains(node));
+    let list: Vec<NodeId> = old.iter().chain(added).copied().take(PREFERENCE_LIST_LEN_MAX).collect();
     let is_new = |&(_, node): &(usize, &NodeId)| new.contains(node);
-    let in_new = list.iter().enumerate().filter(is_new).fold(0, |places, (index, _)| places | bit(index));
-    (list, Places { old: first_places(old.len()), new: in_new })
+    let in_new = list.iter().enumerate().filter(is_new).fold(0, |masks, (index, _)| masks | bit(index));
+    (list, OwnerMasks { old: prefix_mask(old.len()), new: in_new })
 }
 
 #[cfg(test)]
@@ -79,29 +79,29 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_ring_names_the_owners_by_both_and_tells_them_apart() {
+    fn a_joint_ring_lists_and_distinguishes_old_and_new_owners() {
         let (old, new) = (ring(1..=4), ring(2..=6));
         let joint = old.joined_with(&new);
         assert_eq!(joint.members(), (1..=6).map(NodeId).collect::<Vec<_>>());
-        assert!(old.can_turn_into(&new));
+        assert!(old.can_transition_to(&new));
         for slot in 0..SLOTS {
-            let (list, places) = (joint.replicas(slot), joint.places(slot));
-            let among = |mask: u8| -> BTreeSet<NodeId> {
+            let (list, masks) = (joint.replicas(slot), joint.owner_masks(slot));
+            let owners_in = |mask: u8| -> BTreeSet<NodeId> {
                 (0..8).filter(|&index| mask & bit(index) != 0).map(|index| list[index]).collect()
             };
             assert_eq!(list[..3], *old.replicas(slot), "the current replicas keep their order");
-            assert_eq!(among(places.old), old.replicas(slot).iter().copied().collect());
-            assert_eq!(among(places.new), new.replicas(slot).iter().copied().collect());
-            assert_eq!(among(places.old | places.new).len(), list.len(), "no node is listed twice");
+            assert_eq!(owners_in(masks.old), old.replicas(slot).iter().copied().collect());
+            assert_eq!(owners_in(masks.new), new.replicas(slot).iter().copied().collect());
+            assert_eq!(owners_in(masks.old | masks.new).len(), list.len(), "no node is listed twice");
             let others = joint.fallbacks(slot).count();
             assert_eq!(others, 6 - list.len());
         }
     }
 
     #[test]
-    fn a_ring_has_one_set_of_places() {
+    fn a_ring_without_a_transition_has_no_new_owners() {
         let ring = ring(1..=4);
-        assert_eq!(ring.places(0), Places { old: 0b111, new: 0 });
-        assert_eq!(Ring::empty().places(0), Places { old: 0, new: 0 });
+        assert_eq!(ring.owner_masks(0), OwnerMasks { old: 0b111, new: 0 });
+        assert_eq!(Ring::empty().owner_masks(0), OwnerMasks { old: 0, new: 0 });
     }
 }

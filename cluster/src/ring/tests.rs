@@ -18,7 +18,7 @@ fn members(seed: u64, count: u64) -> Vec<RingMember> {
     (0..count).map(|i| RingMember::new(id(seed, i), VNODES_DEFAULT)).collect()
 }
 
-fn racked(seed: u64, count: u64, racks: u64) -> Vec<RingMember> {
+fn members_in_racks(seed: u64, count: u64, racks: u64) -> Vec<RingMember> {
     let mut members = members(seed, count);
     for (i, member) in (0u64..).zip(&mut members) {
         member.rack = Some(format!("rack{}", i % racks));
@@ -28,8 +28,8 @@ fn racked(seed: u64, count: u64, racks: u64) -> Vec<RingMember> {
 
 /// The ratio of the maximum to the mean number of primary slots per member.
 fn imbalance(ring: &Ring) -> f64 {
-    let most = ring.members().iter().map(|&node| ring.ownership(node).primary_slots).max().unwrap();
-    f64::from(most) * ring.members().len() as f64 / f64::from(SLOTS)
+    let max_slots = ring.members().iter().map(|&node| ring.ownership(node).primary_slots).max().unwrap();
+    f64::from(max_slots) * ring.members().len() as f64 / f64::from(SLOTS)
 }
 
 fn mean_imbalance(nodes: u64) -> f64 {
@@ -38,7 +38,7 @@ fn mean_imbalance(nodes: u64) -> f64 {
 }
 
 #[test]
-fn primary_load_is_spread_as_the_design_says() {
+fn primary_load_is_balanced_within_the_design_bounds() {
     // The design model (section 2, 8 seeds) measured 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes. With 64
     // seeds, this ring has 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
     for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
@@ -49,7 +49,7 @@ fn primary_load_is_spread_as_the_design_says() {
 }
 
 #[test]
-fn every_member_is_some_slots_primary_up_to_a_thousand_nodes() {
+fn every_member_is_primary_for_a_slot_up_to_a_thousand_nodes() {
     for nodes in [1, 2, 3, 6, 12, 50, 300, 1_000] {
         let ring = Ring::build(&members(1, nodes), 3);
         let primaries: BTreeSet<NodeId> =
@@ -59,21 +59,21 @@ fn every_member_is_some_slots_primary_up_to_a_thousand_nodes() {
 }
 
 #[test]
-fn lists_name_distinct_nodes_and_all_of_them_when_there_are_few() {
+fn preference_lists_have_distinct_nodes_and_all_nodes_of_a_small_cluster() {
     for nodes in [1, 2, 3, 5, 9] {
         let ring = Ring::build(&members(2, nodes), 3);
         for slot in 0..SLOTS {
             let list = ring.replicas(slot);
             assert_eq!(list.len() as u64, nodes.min(3));
-            let everyone: BTreeSet<NodeId> = list.iter().copied().chain(ring.fallbacks(slot)).collect();
-            assert_eq!(everyone.len() as u64, nodes);
-            assert_eq!(list.len() + ring.fallbacks(slot).count(), everyone.len());
+            let all_nodes: BTreeSet<NodeId> = list.iter().copied().chain(ring.fallbacks(slot)).collect();
+            assert_eq!(all_nodes.len() as u64, nodes);
+            assert_eq!(list.len() + ring.fallbacks(slot).count(), all_nodes.len());
         }
     }
 }
 
 #[test]
-fn fallbacks_are_what_a_longer_list_would_name_next() {
+fn fallbacks_continue_the_preference_list() {
     let (short, long) = (Ring::build(&members(3, 9), 3), Ring::build(&members(3, 9), 7));
     for slot in 0..SLOTS {
         let walk: Vec<NodeId> = short.replicas(slot).iter().copied().chain(short.fallbacks(slot)).collect();
@@ -82,7 +82,7 @@ fn fallbacks_are_what_a_longer_list_would_name_next() {
 }
 
 #[test]
-fn a_ring_without_members_answers_nothing() {
+fn an_empty_ring_has_no_replicas_or_ranges() {
     let ring = Ring::empty();
     assert!(ring.replicas(0).is_empty() && ring.primary(5).is_none() && ring.fallbacks(0).next().is_none());
     assert!(ring.primary_ranges().is_empty() && ring.replica_set_ranges().is_empty());
@@ -90,7 +90,7 @@ fn a_ring_without_members_answers_nothing() {
 }
 
 #[test]
-fn ranges_cover_every_slot_once_and_are_as_long_as_can_be() {
+fn ranges_are_maximal_and_cover_every_slot_once() {
     let ring = Ring::build(&members(4, 6), 3);
     for ranges in [ring.primary_ranges(), ring.replica_set_ranges()] {
         let mut next = 0;
@@ -109,7 +109,7 @@ fn ranges_cover_every_slot_once_and_are_as_long_as_can_be() {
 }
 
 #[test]
-fn the_ring_is_pinned() {
+fn slot_placement_matches_its_pinned_hash() {
     // Different builds of Gyre in one cluster must agree on every slot. Changing this test's numbers means a
     // new ring version.
     let fixed: Vec<RingMember> = (1..=5).map(|i| RingMember::new(NodeId(i), VNODES_DEFAULT)).collect();
@@ -122,14 +122,16 @@ fn the_ring_is_pinned() {
 const PINNED: u128 = 0xe372_87f8_9718_2441_7983_5664_9830_8bf3;
 
 #[test]
-fn replicas_stand_in_distinct_racks_while_there_are_racks() {
-    let three = Ring::build(&racked(5, 9, 3), 3);
-    let two = Ring::build(&racked(5, 8, 2), 3);
+fn replicas_are_spread_over_as_many_racks_as_possible() {
+    let three = Ring::build(&members_in_racks(5, 9, 3), 3);
+    let two = Ring::build(&members_in_racks(5, 8, 2), 3);
     let rack_of = |all: &[RingMember], node: NodeId| all.iter().find(|m| m.id == node).unwrap().rack.clone();
     for slot in 0..SLOTS {
-        let racks: BTreeSet<_> = three.replicas(slot).iter().map(|&n| rack_of(&racked(5, 9, 3), n)).collect();
+        let racks: BTreeSet<_> =
+            three.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 9, 3), n)).collect();
         assert_eq!(racks.len(), 3);
-        let racks: BTreeSet<_> = two.replicas(slot).iter().map(|&n| rack_of(&racked(5, 8, 2), n)).collect();
+        let racks: BTreeSet<_> =
+            two.replicas(slot).iter().map(|&n| rack_of(&members_in_racks(5, 8, 2), n)).collect();
         assert_eq!(racks.len(), 2);
         assert_eq!(two.replicas(slot).len(), 3);
     }
@@ -146,7 +148,7 @@ fn ownership_adds_up() {
 }
 
 #[test]
-fn weight_is_proportional_and_no_vnodes_own_nothing() {
+fn ownership_is_proportional_to_vnodes() {
     let mut weighted = members(7, 4);
     weighted[0].vnodes = 300;
     weighted[1].vnodes = 0;
@@ -165,40 +167,40 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn the_order_of_members_does_not_matter(seed: u64, count in 1u64..12, racks in 0u64..4, turn in 0usize..12) {
-        let straight = if racks == 0 { members(seed, count) } else { racked(seed, count, racks) };
-        let mut turned = straight.clone();
-        turned.rotate_left(turn % straight.len());
-        turned.reverse();
-        turned.push(turned[0].clone());
-        prop_assert_eq!(Ring::build(&straight, 3), Ring::build(&turned, 3));
+    fn the_order_of_members_does_not_matter(seed: u64, count in 1u64..12, racks in 0u64..4, rotation in 0usize..12) {
+        let original = if racks == 0 { members(seed, count) } else { members_in_racks(seed, count, racks) };
+        let mut reordered = original.clone();
+        reordered.rotate_left(rotation % original.len());
+        reordered.reverse();
+        reordered.push(reordered[0].clone());
+        prop_assert_eq!(Ring::build(&original, 3), Ring::build(&reordered, 3));
     }
 
     #[test]
-    fn joining_or_leaving_moves_only_what_it_must(seed: u64, count in 1u64..12, rf in 1usize..5) {
+    fn joining_or_leaving_moves_only_the_slots_of_that_node(seed: u64, count in 1u64..12, rf in 1usize..5) {
         let all = members(seed, count + 1);
         let (joined, before) = all.split_last().unwrap();
         let (small, large) = (Ring::build(before, rf), Ring::build(&all, rf));
         let mut moved = 0usize;
         for slot in 0..SLOTS {
-            let kept: Vec<NodeId> =
+            let retained: Vec<NodeId> =
                 large.replicas(slot).iter().copied().filter(|&node| node != joined.id).collect();
-            prop_assert_eq!(&kept[..], &small.replicas(slot)[..kept.len()], "others keep their order");
-            moved += large.replicas(slot).len() - kept.len();
+            prop_assert_eq!(&retained[..], &small.replicas(slot)[..retained.len()], "others keep their order");
+            moved += large.replicas(slot).len() - retained.len();
         }
         prop_assert_eq!(moved, large.ownership(joined.id).replica_slots as usize);
     }
 
     #[test]
     fn with_racks_a_join_replaces_at_most_one_replica(seed: u64, count in 2u64..10, racks in 1u64..5) {
-        let all = racked(seed, count + 1, racks);
+        let all = members_in_racks(seed, count + 1, racks);
         let (joined, before) = all.split_last().unwrap();
         let (small, large) = (Ring::build(before, 3), Ring::build(&all, 3));
         for slot in 0..SLOTS {
             let (old, new) = (small.replicas(slot), large.replicas(slot));
-            let gone = old.iter().filter(|node| !new.contains(node)).count();
-            let came: Vec<_> = new.iter().filter(|node| !old.contains(node)).collect();
-            prop_assert!(gone <= 1 && came.iter().all(|&&node| node == joined.id));
+            let removed = old.iter().filter(|node| !new.contains(node)).count();
+            let added: Vec<_> = new.iter().filter(|node| !old.contains(node)).collect();
+            prop_assert!(removed <= 1 && added.iter().all(|&&node| node == joined.id));
         }
     }
 }

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_has_both_its_ends() {
+    fn a_range_includes_both_ends() {
         assert_eq!(Databases::one(3).iter().collect::<Vec<_>>(), [3]);
         assert_eq!(Databases::all(3).iter().collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!(Databases::all(256).iter().count(), 256);

@@ -93,7 +93,7 @@ pub struct Member {
     pub revision: u64,
     /// The disk ID: the incarnation at which the node started with an empty disk. It identifies an owner as a
     /// Paxos acceptor.
-    pub disk: u64,
+    pub disk_id: u64,
     /// The address for Redis clients.
     pub client_addr: Endpoint,
     /// The TLS port for Redis clients on the same host, or 0 if there is none.
@@ -103,7 +103,7 @@ pub struct Member {
     /// The configured rack, or failure domain. `None` counts as its own rack.
     pub rack: Option<String>,
     /// The configured weight in vnodes, at most [`VNODES_MAX`]. The effective rack and weight are those of
-    /// its [`Share`](super::Share).
+    /// its [`OwnerShare`](super::OwnerShare).
     pub vnodes: u32,
     /// The version of Gyre it runs.
     pub build: String,
@@ -123,7 +123,7 @@ impl Member {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        for number in [self.id.0, self.incarnation, self.revision, self.disk] {
+        for number in [self.id.0, self.incarnation, self.revision, self.disk_id] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         self.client_addr.encode(out);
@@ -139,7 +139,7 @@ impl Member {
             id: NodeId(reader.u64()?),
             incarnation: reader.u64()?,
             revision: reader.u64()?,
-            disk: reader.u64()?,
+            disk_id: reader.u64()?,
             client_addr: Endpoint::decode(reader)?,
             tls_port: reader.u16()?,
             peer_addr: Endpoint::decode(reader)?,

@@ -1,6 +1,6 @@
 //! The plan: the current ring assignment and any ring transition in progress.
 //!
-//! The owners decide each step by Paxos ([`crate::decide`]), and each step is a new epoch. Both sides of a
+//! The owners decide each step by Paxos ([`crate::paxos`]), and each step is a new epoch. Both sides of a
 //! network partition therefore only ever use rings that a majority chose.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::member::LABEL_BYTES_MAX;
 use super::{MEMBERS_MAX, REPLICATION_FACTOR_MAX};
-use crate::decide::Voter;
 use crate::node::NodeId;
+use crate::paxos::Voter;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
@@ -18,17 +18,17 @@ pub(super) const ERA_SHIFT: u32 = 48;
 
 /// One node's share of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Share {
-    /// The node's [`Member::disk`](super::Member::disk) when it became an owner. If the node has lost its
+pub struct OwnerShare {
+    /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node has lost its
     /// disk since, it has lost its Paxos promises and has no vote.
-    pub disk: u64,
+    pub disk_id: u64,
     /// Its failure domain. `None` counts as its own rack.
     pub rack: Option<String>,
     /// Its weight, 1 to [`VNODES_MAX`].
     pub vnodes: u32,
     /// The node ID from which its tokens are derived: its own, or that of a node that it replaced, so that no
     /// other data moves.
-    pub tokens: NodeId,
+    pub token_source: NodeId,
 }
 
 /// The inputs from which a ring is built.
@@ -37,47 +37,47 @@ pub struct Layout {
     /// Number of replicas of each key, 1 to [`REPLICATION_FACTOR_MAX`].
     pub replication_factor: u8,
     /// Each owner's share.
-    pub owners: BTreeMap<NodeId, Share>,
+    pub owners: BTreeMap<NodeId, OwnerShare>,
 }
 
 /// The phase of a ring transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum TransitionPhase {
     /// New owners stream their future data. Requests still go to the old owners only.
-    Fill,
+    Streaming,
     /// Each request needs a joint quorum of old and new owners, while the remaining differences are streamed.
     Bridge,
 }
 
 /// A ring transition in progress.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Change {
+pub struct RingChange {
     /// The current phase.
-    pub step: Step,
+    pub phase: TransitionPhase,
     /// The target layout.
     pub layout: Layout,
     /// Departing owners that are dead. The transition does not wait for them.
-    pub given_up: BTreeSet<NodeId>,
+    pub dead_owners: BTreeSet<NodeId>,
 }
 
 /// The rings derived from a [`Plan`].
 #[derive(Clone, Debug)]
 pub struct Rings {
     /// The current ring.
-    pub present: Arc<Ring>,
+    pub current: Arc<Ring>,
     /// The ring that routes requests. In the bridge phase it includes the new owners.
-    pub requests: Arc<Ring>,
+    pub routing: Arc<Ring>,
     /// The nodes that store each slot or are about to: both old and new owners, from the start of a
     /// transition.
-    pub keepers: Arc<Ring>,
+    pub joint: Arc<Ring>,
 }
 
 impl Default for Rings {
     /// Empty rings.
     fn default() -> Rings {
-        let present = Arc::new(Ring::empty());
-        let [requests, keepers] = [&present, &present].map(Arc::clone);
-        Rings { present, requests, keepers }
+        let current = Arc::new(Ring::empty());
+        let [routing, joint] = [&current, &current].map(Arc::clone);
+        Rings { current, routing, joint }
     }
 }
 
@@ -92,18 +92,18 @@ pub struct Plan {
     /// The current layout.
     pub layout: Layout,
     /// The ring transition in progress, if any.
-    pub change: Option<Change>,
+    pub change: Option<RingChange>,
 }
 
 impl Layout {
     /// Builds the ring.
     #[must_use]
     pub fn ring(&self) -> Ring {
-        let member = |(&id, share): (&NodeId, &Share)| RingMember {
+        let member = |(&id, share): (&NodeId, &OwnerShare)| RingMember {
             id,
             rack: share.rack.clone(),
             vnodes: share.vnodes,
-            tokens: share.tokens,
+            token_source: share.token_source,
         };
         let members: Vec<RingMember> = self.owners.iter().map(member).collect();
         Ring::build(&members, usize::from(self.replication_factor))
@@ -113,7 +113,9 @@ impl Layout {
     #[must_use]
     pub fn is_same_ring(&self, other: &Layout) -> bool {
         let parts = |layout: &Layout| -> Vec<(NodeId, Option<String>, u32, NodeId)> {
-            let part = |(&id, share): (&NodeId, &Share)| (id, share.rack.clone(), share.vnodes, share.tokens);
+            let part = |(&id, share): (&NodeId, &OwnerShare)| {
+                (id, share.rack.clone(), share.vnodes, share.token_source)
+            };
             layout.owners.iter().map(part).collect()
         };
         self.replication_factor == other.replication_factor && parts(self) == parts(other)
@@ -124,37 +126,37 @@ impl Layout {
         put_count(out, self.owners.len());
         for (id, share) in &self.owners {
             out.extend_from_slice(&id.0.to_le_bytes());
-            out.extend_from_slice(&share.disk.to_le_bytes());
+            out.extend_from_slice(&share.disk_id.to_le_bytes());
             put_option(out, share.rack.as_deref(), put_text);
             out.extend_from_slice(&share.vnodes.to_le_bytes());
-            out.extend_from_slice(&share.tokens.0.to_le_bytes());
+            out.extend_from_slice(&share.token_source.0.to_le_bytes());
         }
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Layout, Malformed> {
         let replication_factor = reader.u8()?;
         let owners = reader.list(MEMBERS_MAX, |reader| {
-            let (id, disk) = (NodeId(reader.u64()?), reader.u64()?);
+            let (id, disk_id) = (NodeId(reader.u64()?), reader.u64()?);
             let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
-            Ok((id, Share { disk, rack, vnodes: reader.u32()?, tokens: NodeId(reader.u64()?) }))
+            Ok((id, OwnerShare { disk_id, rack, vnodes: reader.u32()?, token_source: NodeId(reader.u64()?) }))
         })?;
-        let is_sound = (1..=REPLICATION_FACTOR_MAX).contains(&replication_factor)
+        let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&replication_factor)
             && owners.is_sorted_by(|a, b| a.0 < b.0)
             && owners.iter().all(|(id, share)| id.0 != 0 && (1..=VNODES_MAX).contains(&share.vnodes));
-        if !is_sound {
+        if !is_valid {
             return Err(Malformed);
         }
         Ok(Layout { replication_factor, owners: owners.into_iter().collect() })
     }
 }
 
-impl Step {
+impl TransitionPhase {
     /// The name shown to operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Step::Fill => "fill",
-            Step::Bridge => "bridge",
+            TransitionPhase::Streaming => "fill",
+            TransitionPhase::Bridge => "bridge",
         }
     }
 }
@@ -162,17 +164,17 @@ impl Step {
 impl Plan {
     /// The phase of the ring transition, if one is in progress.
     #[must_use]
-    pub fn step(&self) -> Option<Step> {
-        self.change.as_ref().map(|change| change.step)
+    pub fn phase(&self) -> Option<TransitionPhase> {
+        self.change.as_ref().map(|change| change.phase)
     }
 
     /// The initial plan of a new cluster.
     #[must_use]
-    pub fn form(layout: Layout) -> Plan {
+    pub fn initial(layout: Layout) -> Plan {
         Plan { epoch: 1, routed_since: 1, layout, change: None }
     }
 
-    /// The number of forced recoveries without a majority of owners ([`recover`](super::Topology::recover)).
+    /// The number of forced recoveries without a majority of owners ([`force_recovery`](super::Topology::force_recovery)).
     pub fn era(&self) -> u64 {
         self.epoch >> ERA_SHIFT
     }
@@ -180,23 +182,23 @@ impl Plan {
     /// The Paxos acceptors for the next epoch.
     #[must_use]
     pub fn voters(&self) -> Vec<Voter> {
-        self.layout.owners.iter().map(|(&node, share)| Voter { node, disk: share.disk }).collect()
+        self.layout.owners.iter().map(|(&node, share)| Voter { node, disk_id: share.disk_id }).collect()
     }
 
     /// Builds the rings of this plan.
     #[must_use]
     pub fn rings(&self) -> Rings {
-        let present = Arc::new(self.layout.ring());
+        let current = Arc::new(self.layout.ring());
         let Some(change) = &self.change else {
-            let [requests, keepers] = [&present, &present].map(Arc::clone);
-            return Rings { present, requests, keepers };
+            let [routing, joint] = [&current, &current].map(Arc::clone);
+            return Rings { current, routing, joint };
         };
-        let keepers = Arc::new(present.joined_with(&change.layout.ring()));
-        let requests = Arc::clone(if change.step == Step::Bridge { &keepers } else { &present });
-        Rings { present, requests, keepers }
+        let joint = Arc::new(current.joined_with(&change.layout.ring()));
+        let routing = Arc::clone(if change.phase == TransitionPhase::Bridge { &joint } else { &current });
+        Rings { current, routing, joint }
     }
 
-    /// Encodes the plan, for the topology and as a value for [`crate::decide`].
+    /// Encodes the plan, for the topology and as a value for [`crate::paxos`].
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -204,13 +206,13 @@ impl Plan {
         out.extend_from_slice(&self.routed_since.to_le_bytes());
         self.layout.encode(&mut out);
         put_option(&mut out, self.change.as_ref(), |out, change| {
-            out.push(match change.step {
-                Step::Fill => 0,
-                Step::Bridge => 1,
+            out.push(match change.phase {
+                TransitionPhase::Streaming => 0,
+                TransitionPhase::Bridge => 1,
             });
             change.layout.encode(out);
-            put_count(out, change.given_up.len());
-            change.given_up.iter().for_each(|id| out.extend_from_slice(&id.0.to_le_bytes()));
+            put_count(out, change.dead_owners.len());
+            change.dead_owners.iter().for_each(|id| out.extend_from_slice(&id.0.to_le_bytes()));
         });
         out
     }
@@ -219,17 +221,17 @@ impl Plan {
         let (epoch, routed_since) = (reader.u64()?, reader.u64()?);
         let layout = Layout::decode(reader)?;
         let change = reader.option(|reader| {
-            let step = match reader.u8()? {
-                0 => Step::Fill,
-                1 => Step::Bridge,
+            let phase = match reader.u8()? {
+                0 => TransitionPhase::Streaming,
+                1 => TransitionPhase::Bridge,
                 _ => return Err(Malformed),
             };
             let layout = Layout::decode(reader)?;
-            let given_up = reader.list(MEMBERS_MAX, |reader| reader.u64().map(NodeId))?;
-            if !given_up.is_sorted_by(|a, b| a < b) {
+            let dead_owners = reader.list(MEMBERS_MAX, |reader| reader.u64().map(NodeId))?;
+            if !dead_owners.is_sorted_by(|a, b| a < b) {
                 return Err(Malformed);
             }
-            Ok(Change { step, layout, given_up: given_up.into_iter().collect() })
+            Ok(RingChange { phase, layout, dead_owners: dead_owners.into_iter().collect() })
         })?;
         if routed_since > epoch {
             return Err(Malformed);

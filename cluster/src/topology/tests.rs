@@ -14,7 +14,7 @@ fn member(id: u64) -> Member {
         id: NodeId(id),
         incarnation: 1,
         revision: 0,
-        disk: 1,
+        disk_id: 1,
         client_addr: Endpoint::new("127.0.0.1", 6379),
         tls_port: 0,
         peer_addr: Endpoint::new("::1", 16379),
@@ -25,16 +25,16 @@ fn member(id: u64) -> Member {
 }
 
 fn cluster(ids: &[u64]) -> Topology {
-    Topology::form(77, "test", 3, ids.iter().map(|&id| member(id)))
+    Topology::bootstrap(77, "test", 3, ids.iter().map(|&id| member(id)))
 }
 
 fn any_member(id: u64) -> impl Strategy<Value = Member> {
     let rack = proptest::option::of("[a-c]");
     (0u64..3, 0u64..3, 0u64..3, rack, 0u32..3, 1u16..3).prop_map(
-        move |(incarnation, revision, disk, rack, vnodes, port)| Member {
+        move |(incarnation, revision, disk_id, rack, vnodes, port)| Member {
             incarnation,
             revision,
-            disk,
+            disk_id,
             rack,
             vnodes,
             client_addr: Endpoint::new("host", port),
@@ -46,28 +46,28 @@ fn any_member(id: u64) -> impl Strategy<Value = Member> {
 
 fn any_topology() -> impl Strategy<Value = Topology> {
     let members = vec(1u64..6, 0..6).prop_flat_map(|ids| ids.into_iter().map(any_member).collect::<Vec<_>>());
-    let horizon = (1u64..4, 0u64..4).prop_map(|(hlc, node)| Version { hlc: Hlc(hlc), node });
-    let lapse = (1u64..4, 0u64..3).prop_map(|(incarnation, later)| Lapse {
+    let flush_version = (1u64..4, 0u64..4).prop_map(|(hlc, node)| Version { hlc: Hlc(hlc), node });
+    let expiry = (1u64..4, 0u64..3).prop_map(|(incarnation, later)| MemberExpiry {
         incarnation,
         returned: if later == 0 { 0 } else { incarnation + later },
     });
-    let lapses = btree_map((1u64..6).prop_map(NodeId), lapse, 0..3);
-    let order = prop_oneof![
-        (proptest::option::of("[a-c]"), 1u32..3).prop_map(|(rack, vnodes)| Order::Own { rack, vnodes }),
-        any::<bool>().prop_map(|is_dead| Order::Leave { is_dead }),
+    let expiries = btree_map((1u64..6).prop_map(NodeId), expiry, 0..3);
+    let directive = prop_oneof![
+        (proptest::option::of("[a-c]"), 1u32..3).prop_map(|(rack, vnodes)| Directive::Own { rack, vnodes }),
+        any::<bool>().prop_map(|is_dead| Directive::Leave { is_dead }),
     ];
-    let orders = vec((1u64..6, 0u64..4, order), 0..4);
-    (members, btree_map(0u8..4, horizon, 0..4), any_plan(), lapses, orders).prop_map(
-        |(members, horizons, plan, lapses, orders)| {
+    let directives = vec((1u64..6, 0u64..4, directive), 0..4);
+    (members, btree_map(0u8..4, flush_version, 0..4), any_plan(), expiries, directives).prop_map(
+        |(members, flush_versions, plan, expiries, directives)| {
             let members = members.into_iter().map(|member| (member.id, member)).collect();
-            let mut topology = Topology { members, horizons, plan, lapses, ..cluster(&[]) };
-            for (id, hlc, order) in orders {
+            let mut topology = Topology { members, flush_versions, plan, expiries, ..cluster(&[]) };
+            for (id, hlc, directive) in directives {
                 // Make the version depend on the directive, since one version identifies one directive.
-                let node = id * 8 + u64::from(matches!(order, Order::Leave { .. }));
-                topology.order(NodeId(id), Version { hlc: Hlc(hlc), node }, order);
+                let node = id * 8 + u64::from(matches!(directive, Directive::Leave { .. }));
+                topology.set_directive(NodeId(id), Version { hlc: Hlc(hlc), node }, directive);
             }
-            if topology.horizons.len() == 2 {
-                topology.order_replication_factor(Version { hlc: Hlc(1), node: 1 }, 2);
+            if topology.flush_versions.len() == 2 {
+                topology.set_replication_factor(Version { hlc: Hlc(1), node: 1 }, 2);
             }
             topology
         },
@@ -75,16 +75,22 @@ fn any_topology() -> impl Strategy<Value = Topology> {
 }
 
 fn any_plan() -> impl Strategy<Value = Plan> {
-    let share = (0u64..3, proptest::option::of("[a-c]"), 1u32..3, 1u64..4)
-        .prop_map(|(disk, rack, vnodes, tokens)| Share { disk, rack, vnodes, tokens: NodeId(tokens) });
+    let share = (0u64..3, proptest::option::of("[a-c]"), 1u32..3, 1u64..4).prop_map(
+        |(disk_id, rack, vnodes, token_source)| OwnerShare {
+            disk_id,
+            rack,
+            vnodes,
+            token_source: NodeId(token_source),
+        },
+    );
     let layout = (1u8..4, btree_map((1u64..6).prop_map(NodeId), share, 0..4))
         .prop_map(|(replication_factor, owners)| Layout { replication_factor, owners });
-    let step = prop_oneof![Just(Step::Fill), Just(Step::Bridge)];
-    let given_up = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
-    let change = (step, layout.clone(), given_up).prop_map(|(step, layout, given_up)| Change {
-        step,
+    let step = prop_oneof![Just(TransitionPhase::Streaming), Just(TransitionPhase::Bridge)];
+    let dead_owners = proptest::collection::btree_set((1u64..6).prop_map(NodeId), 0..2);
+    let change = (step, layout.clone(), dead_owners).prop_map(|(step, layout, dead_owners)| RingChange {
+        phase: step,
         layout,
-        given_up,
+        dead_owners,
     });
     (0u64..4, layout, proptest::option::of(change)).prop_map(|(epoch, layout, change)| Plan {
         epoch,
@@ -112,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn a_merge_says_what_it_changed(a in any_topology(), b in any_topology()) {
+    fn a_merge_reports_what_it_changed(a in any_topology(), b in any_topology()) {
         let mut after = a.clone();
         let changed = after.merge(&b).unwrap();
         prop_assert_eq!(changed.any(), after != a);
@@ -123,7 +129,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_survive_the_trip_and_no_prefix_is_a_document(topology in any_topology()) {
+    fn the_encoding_round_trips_and_truncated_input_is_rejected(topology in any_topology()) {
         let bytes = topology.encode();
         prop_assert_eq!(Topology::decode(&bytes), Ok(topology));
         for cut in 0..bytes.len() {
@@ -133,7 +139,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_are_read_or_refused(topology in any_topology(), at: usize, byte: u8) {
+    fn corrupt_bytes_are_rejected_or_decode_canonically(topology in any_topology(), at: usize, byte: u8) {
         let mut bytes = topology.encode();
         let at = at % bytes.len();
         bytes[at] = byte;
@@ -143,94 +149,112 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_refused(mut bytes in vec(any::<u8>(), 0..200)) {
+    fn random_bytes_are_rejected(mut bytes in vec(any::<u8>(), 0..200)) {
         bytes.insert(0, FORMAT);
         prop_assert!(Topology::decode(&bytes).is_err() || bytes.len() > 30);
     }
 }
 
 #[test]
-fn documents_of_other_clusters_are_refused_with_both_names() {
+fn merging_another_cluster_fails_with_an_error_that_names_both() {
     let ours = cluster(&[1]);
-    let refuse = |theirs: Topology, texts: [&str; 2]| {
+    let assert_rejected = |theirs: Topology, texts: [&str; 2]| {
         let mut merged = ours.clone();
         let error = merged.merge(&theirs).unwrap_err().to_string();
         assert!(texts.iter().all(|text| error.contains(text)), "{error}");
         assert_eq!(merged, ours);
     };
-    refuse(Topology { cluster_id: 0xabc, ..ours.clone() }, ["00000abc", "0000004d"]);
-    refuse(Topology { cluster_name: "prod".into(), ..ours.clone() }, ["prod", "test"]);
+    assert_rejected(Topology { cluster_id: 0xabc, ..ours.clone() }, ["00000abc", "0000004d"]);
+    assert_rejected(Topology { cluster_name: "prod".into(), ..ours.clone() }, ["prod", "test"]);
 }
 
 #[test]
-fn an_unknown_format_is_refused_by_number() {
+fn an_unknown_format_is_rejected_with_its_number() {
     let mut bytes = cluster(&[1]).encode();
     bytes[0] = 9;
     assert_eq!(Topology::decode(&bytes), Err(TopologyError::UnsupportedFormat { found: 9 }));
 }
 
 #[test]
-fn who_is_admitted_wants_its_part_and_has_none_yet() {
+fn an_admitted_node_is_in_the_desired_layout_but_owns_nothing_yet() {
     let mut topology = cluster(&[1, 2, 3]);
     let changed = topology.admit(&member(4)).unwrap();
-    assert_eq!(changed, Changed { members: true, ..Changed::default() });
-    assert_eq!(topology.plan.rings().requests.members(), [NodeId(1), NodeId(2), NodeId(3)]);
+    assert_eq!(changed, TopologyChanges { members: true, ..TopologyChanges::default() });
+    assert_eq!(topology.plan.rings().routing.members(), [NodeId(1), NodeId(2), NodeId(3)]);
     assert_eq!(topology.state(NodeId(4)), Some(MemberState::Joining));
-    assert!(topology.wanted().owners.contains_key(&NodeId(4)));
+    assert!(topology.desired_layout().owners.contains_key(&NodeId(4)));
     assert!(!topology.admit(&member(4)).unwrap().any(), "admission is idempotent");
 }
 
 #[test]
-fn orders_say_what_the_ring_is_to_be_until_they_are_taken_back() {
+fn directives_set_the_desired_layout_until_they_are_canceled() {
     let at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
     let mut topology = cluster(&[1, 2, 3]);
     topology.admit(&member(4)).unwrap();
-    assert!(topology.order(NodeId(1), at(1), Order::Leave { is_dead: false }));
-    assert!(topology.order(NodeId(2), at(1), Order::Own { rack: Some("b".into()), vnodes: 7 }));
-    assert!(!topology.order(NodeId(2), at(1), Order::Own { rack: None, vnodes: 0 }), "zero vnodes are rejected");
-    assert!(!topology.order(NodeId(9), at(1), Order::Leave { is_dead: true }), "not a member");
-    assert!(topology.order_replication_factor(at(1), 2) && !topology.order_replication_factor(at(2), 8));
-    let wanted = topology.wanted();
-    assert_eq!(wanted.owners.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3, 4]);
-    assert_eq!((wanted.replication_factor, wanted.owners[&NodeId(2)].vnodes), (2, 7));
+    assert!(topology.set_directive(NodeId(1), at(1), Directive::Leave { is_dead: false }));
+    assert!(topology.set_directive(NodeId(2), at(1), Directive::Own { rack: Some("b".into()), vnodes: 7 }));
+    assert!(
+        !topology.set_directive(NodeId(2), at(1), Directive::Own { rack: None, vnodes: 0 }),
+        "zero vnodes are rejected"
+    );
+    assert!(!topology.set_directive(NodeId(9), at(1), Directive::Leave { is_dead: true }), "not a member");
+    assert!(topology.set_replication_factor(at(1), 2) && !topology.set_replication_factor(at(2), 8));
+    let desired = topology.desired_layout();
+    assert_eq!(desired.owners.keys().map(|id| id.0).collect::<Vec<_>>(), [2, 3, 4]);
+    assert_eq!((desired.replication_factor, desired.owners[&NodeId(2)].vnodes), (2, 7));
     assert_eq!(topology.state(NodeId(1)), Some(MemberState::Leaving));
-    topology.order_no_change(at(3));
-    assert_eq!(topology.wanted(), topology.plan.layout);
+    topology.cancel_pending_changes(at(3));
+    assert_eq!(topology.desired_layout(), topology.plan.layout);
     assert_eq!(topology.state(NodeId(4)), Some(MemberState::Left), "the pending join is canceled");
-    let change = Change { step: Step::Bridge, layout: wanted, given_up: BTreeSet::new() };
+    let change = RingChange { phase: TransitionPhase::Bridge, layout: desired, dead_owners: BTreeSet::new() };
     topology.plan.change = Some(change);
-    assert_eq!(topology.state(NodeId(4)), Some(MemberState::Leaving), "other nodes may already consider it an owner");
+    assert_eq!(
+        topology.state(NodeId(4)),
+        Some(MemberState::Leaving),
+        "other nodes may already consider it an owner"
+    );
 }
 
 #[test]
-fn a_member_that_lost_its_disk_has_its_seat_only_as_a_later_incarnation() {
+fn a_member_that_lost_its_disk_is_readmitted_only_with_a_higher_incarnation() {
     let mut topology = cluster(&[1, 2]);
-    let known = topology.members[&NodeId(2)].clone();
-    let same = Member { incarnation: known.incarnation, client_addr: Endpoint::new("new", 1), ..member(2) };
+    let existing = topology.members[&NodeId(2)].clone();
+    let same =
+        Member { incarnation: existing.incarnation, client_addr: Endpoint::new("new", 1), ..member(2) };
     assert!(!topology.admit(&same).unwrap().any());
     let later = Member { incarnation: 9, vnodes: 7, rack: Some("r".into()), ..same };
     let changed = topology.admit(&later).unwrap();
-    assert_eq!(changed, Changed { members: true, ..Changed::default() }, "the plan does not change");
-    let seat = &topology.members[&NodeId(2)];
-    assert_eq!((seat.disk, seat.incarnation, &*seat.client_addr.host), (9, 9, "new"));
-    let wanted = topology.wanted();
-    assert!(wanted.is_same_ring(&topology.plan.layout) && wanted != topology.plan.layout, "only the disk ID differs");
+    assert_eq!(
+        changed,
+        TopologyChanges { members: true, ..TopologyChanges::default() },
+        "the plan does not change"
+    );
+    let entry = &topology.members[&NodeId(2)];
+    assert_eq!((entry.disk_id, entry.incarnation, &*entry.client_addr.host), (9, 9, "new"));
+    let desired = topology.desired_layout();
+    assert!(
+        desired.is_same_ring(&topology.plan.layout) && desired != topology.plan.layout,
+        "only the disk ID differs"
+    );
     topology.plan.layout.owners.remove(&NodeId(2));
-    topology.order(NodeId(2), Version::ZERO, Order::Leave { is_dead: false });
+    topology.set_directive(NodeId(2), Version::ZERO, Directive::Leave { is_dead: false });
     let latest = Member { incarnation: 10, ..later };
-    assert_eq!(topology.admit(&latest), Err(TopologyError::IdTaken { id: NodeId(2) }));
+    assert_eq!(topology.admit(&latest), Err(TopologyError::IdAlreadyUsed { id: NodeId(2) }));
 }
 
 #[test]
-fn a_restarted_member_keeps_its_place_on_the_ring() {
+fn a_restarted_member_keeps_its_share_of_the_ring() {
     let mut topology = cluster(&[1, 2, 3]);
     let restarted = Member { incarnation: 2, vnodes: 7, client_addr: Endpoint::new("new", 1), ..member(2) };
     let changed = topology.renew(&restarted).unwrap();
     assert!(changed.members && !changed.plan);
-    let kept = &topology.members[&NodeId(2)];
-    assert_eq!((kept.disk, kept.incarnation), (1, 2));
-    assert!(topology.wanted().is_same_ring(&topology.plan.layout), "changed settings do not change the ring");
-    assert_eq!(kept.client_addr.host, "new");
+    let entry = &topology.members[&NodeId(2)];
+    assert_eq!((entry.disk_id, entry.incarnation), (1, 2));
+    assert!(
+        topology.desired_layout().is_same_ring(&topology.plan.layout),
+        "changed settings do not change the ring"
+    );
+    assert_eq!(entry.client_addr.host, "new");
     assert!(!topology.renew(&restarted).unwrap().any());
     let moved = Member { client_addr: Endpoint::new("newer", 1), ..restarted };
     assert!(topology.renew(&moved).unwrap().members);
@@ -239,7 +263,7 @@ fn a_restarted_member_keeps_its_place_on_the_ring() {
 }
 
 #[test]
-fn a_cluster_is_bounded() {
+fn member_count_and_vnodes_are_limited() {
     let mut topology = cluster(&(1..=MEMBERS_MAX as u64).collect::<Vec<_>>());
     assert_eq!(topology.admit(&member(20_000)), Err(TopologyError::TooManyMembers));
     assert_eq!(topology.merge(&cluster(&[20_000])), Err(TopologyError::TooManyMembers));
@@ -249,59 +273,64 @@ fn a_cluster_is_bounded() {
 }
 
 #[test]
-fn horizons_only_move_forward() {
+fn flush_versions_never_decrease() {
     let at = |hlc| Version { hlc: Hlc(hlc), node: 1 };
     let mut topology = cluster(&[1]);
-    assert!(topology.raise_horizon(3, at(5)) && !topology.raise_horizon(3, at(4)));
-    assert_eq!((topology.horizon(3), topology.horizon(0)), (at(5), Version::ZERO));
+    assert!(topology.raise_flush_version(3, at(5)) && !topology.raise_flush_version(3, at(4)));
+    assert_eq!((topology.flush_version(3), topology.flush_version(0)), (at(5), Version::ZERO));
 }
 
 #[test]
-fn addresses_are_shown_as_they_are_dialled() {
+fn endpoints_display_as_host_and_port_with_brackets_for_ipv6() {
     assert_eq!(Endpoint::new("::1", 7).to_string(), "[::1]:7");
     assert_eq!(Endpoint::new("db-1.example", 7).to_string(), "db-1.example:7");
 }
 
 #[test]
-fn what_a_member_holds_lapses_until_it_has_come_back_empty() {
+fn a_member_stays_expired_until_it_rejoins_empty() {
     let id = NodeId(2);
     let mut topology = cluster(&[1, 2, 3]);
-    assert!(!topology.lapse(id, 5), "not the recorded incarnation");
-    assert!(!topology.lapse(NodeId(9), 1), "not a member");
-    assert!(topology.lapse(id, 1) && !topology.lapse(id, 1));
-    assert_eq!(topology.lapsed(), BTreeSet::from([id]));
+    assert!(!topology.expire_member(id, 5), "not the recorded incarnation");
+    assert!(!topology.expire_member(NodeId(9), 1), "not a member");
+    assert!(topology.expire_member(id, 1) && !topology.expire_member(id, 1));
+    assert_eq!(topology.expired_members(), BTreeSet::from([id]));
     // The member keeps restarting with its old data.
     topology.renew(&Member { incarnation: 4, ..member(2) }).unwrap();
-    assert!(topology.has_lapsed(id, 4) && topology.has_lapsed(id, 77) && !topology.has_lapsed(NodeId(1), 1));
-    assert!(!topology.return_empty(id, 1), "the incarnation must be higher");
-    assert!(topology.return_empty(id, 5) && !topology.return_empty(id, 5));
-    assert!(topology.has_lapsed(id, 4) && !topology.has_lapsed(id, 5) && topology.lapsed().is_empty());
-    assert!(!topology.lapse(id, 4), "an earlier incarnation cannot expire");
+    assert!(topology.is_expired(id, 4) && topology.is_expired(id, 77) && !topology.is_expired(NodeId(1), 1));
+    assert!(!topology.rejoin_empty(id, 1), "the incarnation must be higher");
+    assert!(topology.rejoin_empty(id, 5) && !topology.rejoin_empty(id, 5));
+    assert!(
+        topology.is_expired(id, 4) && !topology.is_expired(id, 5) && topology.expired_members().is_empty()
+    );
+    assert!(!topology.expire_member(id, 4), "an earlier incarnation cannot expire");
     topology.renew(&Member { incarnation: 6, ..member(2) }).unwrap();
-    assert!(topology.lapse(id, 6) && topology.has_lapsed(id, 6), "a member can expire again");
+    assert!(topology.expire_member(id, 6) && topology.is_expired(id, 6), "a member can expire again");
 }
 
 #[test]
-fn a_lapsed_member_that_lost_its_disk_comes_back_with_its_seat() {
+fn readmission_after_disk_loss_ends_a_members_expiry() {
     let mut topology = cluster(&[1, 2]);
-    topology.lapse(NodeId(2), 1);
+    topology.expire_member(NodeId(2), 1);
     let changed = topology.admit(&Member { incarnation: 2, ..member(2) }).unwrap();
-    assert!(changed.lapses && !topology.has_lapsed(NodeId(2), 2));
+    assert!(changed.expiries && !topology.is_expired(NodeId(2), 2));
 }
 
 #[test]
-fn without_a_majority_a_person_begins_an_era_above_all_epochs() {
+fn forced_recovery_starts_an_era_above_all_earlier_epochs() {
     let at = |hlc| Version { hlc: Hlc::from_millis(hlc), node: 1 };
     let mut topology = cluster(&[1, 2, 3]);
     topology.plan.epoch = 900;
     let (mut one, mut other) = (topology.clone(), topology.clone());
-    assert!(!one.clone().recover(&BTreeSet::from([1, 2, 3].map(NodeId)), at(5)), "no owner would remain");
-    assert!(one.recover(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
-    assert!(other.recover(&BTreeSet::from([1, 2].map(NodeId)), at(6)));
+    assert!(
+        !one.clone().force_recovery(&BTreeSet::from([1, 2, 3].map(NodeId)), at(5)),
+        "no owner would remain"
+    );
+    assert!(one.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
+    assert!(other.force_recovery(&BTreeSet::from([1, 2].map(NodeId)), at(6)));
     assert!(one.plan > topology.plan && one.plan.era() == 1);
     assert_eq!(one.state(NodeId(2)), Some(MemberState::Left));
     assert_eq!(merged(&one, &other).plan, other.plan, "the later recovery wins");
     topology.admit(&Member { incarnation: 9, ..member(2) }).unwrap();
-    assert!(topology.recover(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
+    assert!(topology.force_recovery(&BTreeSet::from([2, 3].map(NodeId)), at(5)));
     assert_eq!(topology.state(NodeId(2)), Some(MemberState::Joining), "it has returned with an empty disk");
 }

@@ -24,7 +24,7 @@ impl TransactionId {
 pub struct Part {
     pub(crate) key: KeyBuf,
     /// The [digest](Record::digest) of the record that the transaction has read.
-    pub seen: u64,
+    pub read_digest: u64,
     /// The rows that it writes; absent if it has only read the key.
     pub rows: Record,
     /// Whether participants lock the key and compare it with `read_digest`. They do not if fallbacks form the key's quorum.
@@ -35,8 +35,8 @@ impl Part {
     /// The part for `key`, whose record was read with the digest `read_digest`, and to which `rows` are to be
     /// written.
     #[must_use]
-    pub fn new(key: KeyBuf, seen: u64, rows: Record) -> Part {
-        Part { key, seen, rows, is_validated: true }
+    pub fn new(key: KeyBuf, read_digest: u64, rows: Record) -> Part {
+        Part { key, read_digest, rows, is_validated: true }
     }
 
     pub fn key(&self) -> KeyRef<'_> {
@@ -51,7 +51,7 @@ impl Part {
     /// Whether the transaction may commit at a replica that holds `record`.
     pub(crate) fn matches(&self, record: &Record) -> bool {
         let is_newest = !self.writes() || record.newest_version() < self.rows.newest_version();
-        is_newest && record.digest() == self.seen
+        is_newest && record.digest() == self.read_digest
     }
 }
 

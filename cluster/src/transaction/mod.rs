@@ -8,10 +8,10 @@
 //!    [Paxos](paxos).
 //! 3. If a key has changed in the meantime, the transaction runs again.
 
-mod draft;
 mod intent;
 pub mod paxos;
 pub(crate) mod wire;
+mod write_set;
 
-pub use draft::{Around, Draft};
 pub use intent::{Intent, Members, Part, TransactionId};
+pub use write_set::{WriteSet, WriteSetEnv};

@@ -16,7 +16,7 @@ use super::{Intent, Members, Part, TransactionId};
 use crate::key::KeyBuf;
 use crate::level::Quorums;
 use crate::node::NodeId;
-use crate::ring::PLACES_MAX;
+use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
 impl Intent {
@@ -37,9 +37,9 @@ impl Intent {
         put_option(&mut out, self.members.as_ref(), |out, members| members.put(out));
         for part in parts {
             out.extend([part.key().db, u8::from(part.is_validated)]);
-            put_sized(&mut out, part.key().key);
-            out.extend_from_slice(&part.seen.to_le_bytes());
-            put_sized(&mut out, part.rows.encoded());
+            put_length_prefixed(&mut out, part.key().key);
+            out.extend_from_slice(&part.read_digest.to_le_bytes());
+            put_length_prefixed(&mut out, part.rows.encoded());
         }
         out
     }
@@ -57,9 +57,10 @@ impl Intent {
         let mut parts = Vec::new();
         while reader.end().is_err() {
             let (db, is_validated) = (reader.u8()?, reader.bool()?);
-            let (key, seen) = (KeyBuf::of(KeyRef::new(db, sized(&mut reader)?)), reader.u64()?);
-            let rows = Record::decode(sized(&mut reader)?).map_err(|_| Malformed)?;
-            parts.push(Part { key, seen, rows, is_validated });
+            let (key, read_digest) =
+                (KeyBuf::of(KeyRef::new(db, length_prefixed(&mut reader)?)), reader.u64()?);
+            let rows = Record::decode(length_prefixed(&mut reader)?).map_err(|_| Malformed)?;
+            parts.push(Part { key, read_digest, rows, is_validated });
         }
         Ok(Intent { id, started_at, total_bytes, quorums, members, parts })
     }
@@ -77,7 +78,7 @@ impl Members {
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Members, Malformed> {
         let (slot, epoch) = (reader.u16()?, reader.u64()?);
-        let acceptors = reader.list(PLACES_MAX, |reader| reader.u64().map(NodeId))?;
+        let acceptors = reader.list(PREFERENCE_LIST_LEN_MAX, |reader| reader.u64().map(NodeId))?;
         let nodes = reader.list(usize::from(u16::MAX), |reader| reader.u64().map(NodeId))?;
         if slot >= SLOTS || acceptors.is_empty() {
             return Err(Malformed);
@@ -177,12 +178,12 @@ fn vote(reader: &mut Reader<'_>) -> Result<Vote, Malformed> {
     Ok(Vote { ballot: ballot(reader)?, decision: decision(reader)? })
 }
 
-fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
+fn put_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-fn sized<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+fn length_prefixed<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
     let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
     reader.bytes(length)
 }
@@ -196,17 +197,17 @@ mod tests {
     fn part() -> impl Strategy<Value = Part> {
         let bytes = || prop::collection::vec(any::<u8>(), 0..20);
         (any::<(u8, u64, bool)>(), bytes(), prop::option::of(bytes())).prop_map(
-            |((db, seen, is_validated), key, value)| {
-                let version = Version { hlc: Hlc(seen / 2 + 1), node: 1 };
+            |((db, read_digest, is_validated), key, value)| {
+                let version = Version { hlc: Hlc(read_digest / 2 + 1), node: 1 };
                 let rows =
-                    value.map_or(Record::ABSENT, |value| Record::of_register(version, None, Some(&value)));
-                Part { key: KeyBuf::of(KeyRef::new(db, &key)), seen, rows, is_validated }
+                    value.map_or(Record::ABSENT, |value| Record::from_register(version, None, Some(&value)));
+                Part { key: KeyBuf::of(KeyRef::new(db, &key)), read_digest, rows, is_validated }
             },
         )
     }
 
     fn members() -> impl Strategy<Value = Members> {
-        let nodes = || prop::collection::vec(any::<u64>().prop_map(NodeId), 1..=PLACES_MAX);
+        let nodes = || prop::collection::vec(any::<u64>().prop_map(NodeId), 1..=PREFERENCE_LIST_LEN_MAX);
         (nodes(), nodes(), 0..SLOTS, any::<u64>()).prop_map(|(acceptors, nodes, slot, epoch)| Members {
             acceptors,
             nodes,
@@ -217,7 +218,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn intents_survive_the_wire_and_corruption_never_panics(
+        fn intents_round_trip_and_corruption_never_panics(
             parts in prop::collection::vec(part(), 0..5),
             members in prop::option::of(members()),
             cut in any::<prop::sample::Index>(),

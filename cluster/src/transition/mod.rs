@@ -1,8 +1,8 @@
 //! Ring transitions (rebalancing): nodes join, leave or change their share without losing or hiding any
 //! acknowledged write.
 //!
-//! A transition has two phases ([`Step`](crate::topology::Step)), each decided by a majority of the owners
-//! ([`crate::decide`]):
+//! A transition has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)), each decided by a majority of the owners
+//! ([`crate::paxos`]):
 //!
 //! 1. **Streaming** (`fill` in status output): the new owners stream their future data, using ordinary anti-entropy. Requests still go to
 //!    the old owners only.
@@ -15,12 +15,12 @@
 //! model-checked exhaustively in `cluster/tests/transition`. This module determines which step to propose,
 //! and when.
 //!
-//! Every member drives this state machine once a second. It gossips its own [`Progress`], and proposes the
+//! Every member drives this state machine once a second. It gossips its own [`TransitionProgress`], and proposes the
 //! next step once all involved nodes have finished the current one. The owner with the lowest ID proposes
 //! immediately, and the others after increasing delays.
 
-mod filled;
 mod next;
+mod streaming;
 #[cfg(test)]
 mod tests;
 
@@ -30,7 +30,7 @@ use std::time::Duration;
 use gyre_storage::{Hlc, SlotSet};
 
 use crate::node::NodeId;
-use crate::repair::Verified;
+use crate::repair::VerifiedTimes;
 use crate::ring::Ring;
 use crate::time::MonoMicros;
 use crate::topology::{Layout, Plan, Topology};
@@ -38,77 +38,78 @@ use crate::topology::{Layout, Plan, Topology};
 pub use next::Obstacle;
 
 /// Default streaming rate during a transition, in records per second that a node sends and receives.
-pub const FILL_RATE_DEFAULT: u32 = 20_000;
+pub const STREAMING_RATE_DEFAULT: u32 = 20_000;
 /// Default time for which an owner may be down before it is replaced.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 /// How long the desired layout must be stable before a transition starts, so that nodes started together join
 /// together.
-const SETTLE: Duration = Duration::from_secs(5);
+const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// Additional delay before each successive owner proposes.
-const PROPOSE_AFTER: Duration = Duration::from_secs(2);
+const PROPOSAL_STAGGER: Duration = Duration::from_secs(2);
 /// How many owners keep proposing while no majority seems to be up. If all did, the messages would grow with the square of their number.
 const MINORITY_PROPOSERS_MAX: usize = 3;
 /// How long to wait before forcing a fence although a peer still uses an earlier plan. Such a peer is frozen
 /// or partitioned.
 const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
 /// A joining node that has been down for this long is left out of the desired layout.
-const JOINER_PATIENCE: Duration = Duration::from_secs(600);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A node's progress on the plan of one epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct TransitionProgress {
     /// The epoch.
     pub epoch: u64,
     /// The node's HLC value when it set its fence, that is, began to reject requests routed by a plan older
     /// than the current routing.
     pub fence: Option<Hlc>,
     /// Completed units of work. A slot counts once for each old owner with which it needs anti-entropy.
-    pub filled: u32,
+    pub units_done: u32,
     /// Total units of work. For a departing node this includes the hints that it has yet to hand off.
-    pub slots: u32,
+    pub units_total: u32,
     /// Seconds since the node learned of the plan. `bytes` is the anti-entropy traffic that it has received
     /// since then.
     pub seconds: u32,
     pub bytes: u64,
 }
 
-impl Progress {
+impl TransitionProgress {
     /// Whether the node has completed all of its work.
     #[must_use]
-    pub const fn is_filled(&self) -> bool {
-        self.filled == self.slots
+    pub const fn is_complete(&self) -> bool {
+        self.units_done == self.units_total
     }
 
     /// The completed share of the work, in percent.
     #[must_use]
     pub fn percent(&self) -> u8 {
-        let done = u64::from(self.filled) * 100 / u64::from(self.slots.max(1));
-        if self.slots == 0 { 100 } else { u8::try_from(done).unwrap_or(100) }
+        let done = u64::from(self.units_done) * 100 / u64::from(self.units_total.max(1));
+        if self.units_total == 0 { 100 } else { u8::try_from(done).unwrap_or(100) }
     }
 
     /// The estimated remaining time at the rate so far, or `None` if there is no progress to extrapolate
     /// from.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
-        let (done, left) = (u64::from(self.filled), u64::from(self.slots.saturating_sub(self.filled)));
+        let (done, left) =
+            (u64::from(self.units_done), u64::from(self.units_total.saturating_sub(self.units_done)));
         (u64::from(self.seconds) * left).checked_div(done)
     }
 }
 
 /// This node's view of another member.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Known {
+pub struct MemberView {
     /// Whether the member is up.
     pub is_up: bool,
     /// How long it has been down, counting only time in which this node could reach a majority.
-    pub away: Duration,
+    pub downtime: Duration,
     /// Its last reported progress.
-    pub progress: Progress,
+    pub progress: TransitionProgress,
 }
 
 /// The inputs to [`Transition::step`].
 #[derive(Clone, Copy)]
-pub struct Around<'a> {
+pub struct TransitionContext<'a> {
     /// The current monotonic time.
     pub now: MonoMicros,
     /// This node's hybrid clock.
@@ -118,22 +119,22 @@ pub struct Around<'a> {
     /// The current topology.
     pub topology: &'a Topology,
     /// The joint ring of the topology's plan: current and future owners.
-    pub keepers: &'a Ring,
+    pub joint_ring: &'a Ring,
     /// This node's record of completed anti-entropy sessions.
-    pub verified: &'a Verified,
+    pub verified: &'a VerifiedTimes,
     /// Number of keys for which this node holds hints.
     pub hints: u64,
     /// Anti-entropy bytes received since startup.
-    pub received: u64,
+    pub bytes_received: u64,
     /// An owner that is down for longer than this is replaced. Zero disables replacement.
     pub replace_after: Duration,
     /// The other members.
-    pub others: &'a BTreeMap<NodeId, Known>,
+    pub others: &'a BTreeMap<NodeId, MemberView>,
 }
 
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
+pub enum TransitionEffect {
     /// Make every coordinator reject requests from epochs before `epoch`, then call [`Transition::fenced`].
     /// Unless forced, do so only once no peer can still send such requests.
     Fence {
@@ -143,7 +144,7 @@ pub enum Effect {
         is_forced: bool,
     },
     /// Run anti-entropy soon for these slots, with all of their replicas.
-    Compare(SlotSet),
+    Repair(SlotSet),
     /// Propose this as the next plan.
     Propose(Plan),
 }
@@ -153,19 +154,19 @@ pub enum Effect {
 pub struct Transition {
     /// The current epoch. `learned_at` and `learned_at_hlc` are when this node learned of it, on both clocks.
     epoch: u64,
-    known_at: MonoMicros,
-    known_clock: Hlc,
+    learned_at: MonoMicros,
+    learned_at_hlc: Hlc,
     /// Anti-entropy bytes received up to that moment.
-    received: u64,
+    bytes_received: u64,
     /// The epoch and timestamp of the last fence.
     fence: Option<(u64, Hlc)>,
     /// The desired layout, and since when it has been unchanged.
-    wanted: Option<(Layout, MonoMicros)>,
+    desired_layout: Option<(Layout, MonoMicros)>,
     /// Since when each down member has been down.
-    down: BTreeMap<NodeId, MonoMicros>,
+    down_since: BTreeMap<NodeId, MonoMicros>,
     /// The plan that is ready to be proposed, and since when.
     ready: Option<(Plan, MonoMicros)>,
-    progress: Progress,
+    progress: TransitionProgress,
     obstacle: Option<Obstacle>,
 }
 
@@ -175,21 +176,21 @@ impl Transition {
     pub fn new(now: MonoMicros) -> Transition {
         Transition {
             epoch: 0,
-            known_at: now,
-            known_clock: Hlc::ZERO,
-            received: 0,
+            learned_at: now,
+            learned_at_hlc: Hlc::ZERO,
+            bytes_received: 0,
             fence: None,
-            wanted: None,
-            down: BTreeMap::new(),
+            desired_layout: None,
+            down_since: BTreeMap::new(),
             ready: None,
-            progress: Progress::default(),
+            progress: TransitionProgress::default(),
             obstacle: None,
         }
     }
 
     /// This node's progress, to be gossiped.
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> TransitionProgress {
         self.progress
     }
 
@@ -202,101 +203,103 @@ impl Transition {
     /// Reports that all coordinators reject requests from epochs before `epoch`, and that all requests they
     /// had accepted are stored. `clock` is the HLC value after that.
     pub fn fenced(&mut self, epoch: u64, clock: Hlc) {
-        if self.fence.is_none_or(|(known, _)| known < epoch) {
+        if self.fence.is_none_or(|(previous, _)| previous < epoch) {
             self.fence = Some((epoch, clock));
         }
     }
 
     /// Advances the state machine. Call once a second.
-    pub fn step(&mut self, around: &Around<'_>) -> Vec<Effect> {
-        let (plan, now) = (&around.topology.plan, around.now);
+    pub fn step(&mut self, context: &TransitionContext<'_>) -> Vec<TransitionEffect> {
+        let (plan, now) = (&context.topology.plan, context.now);
         let mut effects = Vec::new();
         if plan.epoch != self.epoch {
-            (self.epoch, self.known_at, self.known_clock) = (plan.epoch, now, around.clock);
-            self.received = around.received;
+            (self.epoch, self.learned_at, self.learned_at_hlc) = (plan.epoch, now, context.clock);
+            self.bytes_received = context.bytes_received;
             self.ready = None;
         }
-        self.note_down(around);
+        self.track_down_members(context);
         let is_fenced = self.fence.is_some_and(|(epoch, _)| epoch >= plan.routed_since);
         if !is_fenced && plan.routed_since > 1 {
-            let is_forced = now.since(self.known_at) >= FENCE_FORCED_AFTER;
-            effects.push(Effect::Fence { epoch: plan.routed_since, is_forced });
+            let is_forced = now.since(self.learned_at) >= FENCE_FORCED_AFTER;
+            effects.push(TransitionEffect::Fence { epoch: plan.routed_since, is_forced });
         }
         let fence = self.fence.filter(|_| is_fenced).map(|(_, clock)| clock);
-        let (filled, lacking) = filled::look(around, self.known_clock, fence);
-        self.progress = Progress {
+        let (streamed, incomplete) = streaming::streaming_progress(context, self.learned_at_hlc, fence);
+        self.progress = TransitionProgress {
             epoch: plan.epoch,
             fence,
-            seconds: u32::try_from(now.since(self.known_at).as_secs()).unwrap_or(u32::MAX),
-            bytes: around.received.saturating_sub(self.received),
-            ..filled
+            seconds: u32::try_from(now.since(self.learned_at).as_secs()).unwrap_or(u32::MAX),
+            bytes: context.bytes_received.saturating_sub(self.bytes_received),
+            ..streamed
         };
-        if next::is_leaving(plan, around.node) {
+        if next::is_leaving(plan, context.node) {
             // A departing node must first hand off its hints.
-            self.progress.slots += u32::try_from(around.hints).unwrap_or(u32::MAX);
+            self.progress.units_total += u32::try_from(context.hints).unwrap_or(u32::MAX);
         }
-        if !lacking.is_empty() {
-            effects.push(Effect::Compare(lacking));
+        if !incomplete.is_empty() {
+            effects.push(TransitionEffect::Repair(incomplete));
         }
-        effects.extend(self.propose(around));
+        effects.extend(self.propose(context));
         effects
     }
 
     /// Proposes the next plan once this node's proposal delay has elapsed.
-    fn propose(&mut self, around: &Around<'_>) -> Option<Effect> {
-        let wanted = self.wanted(around);
-        let next = next::plan(around, self.progress, &wanted);
+    fn propose(&mut self, context: &TransitionContext<'_>) -> Option<TransitionEffect> {
+        let desired = self.desired_layout(context);
+        let next = next::plan(context, self.progress, &desired);
         self.obstacle = next.as_ref().err().cloned();
-        let now = around.now;
+        let now = context.now;
         let Ok(Some(plan)) = next else {
             self.ready = None;
             return None;
         };
-        let is_settled = self.wanted.as_ref().is_some_and(|(_, since)| now.since(*since) >= SETTLE);
-        if around.topology.plan.change.is_none() && !is_settled {
+        let is_stable =
+            self.desired_layout.as_ref().is_some_and(|(_, since)| now.since(*since) >= STABLE_PERIOD);
+        if context.topology.plan.change.is_none() && !is_stable {
             return None;
         }
         let since = match &self.ready {
-            Some((known, since)) if *known == plan => *since,
+            Some((previous, since)) if *previous == plan => *since,
             _ => now,
         };
         self.ready = Some((plan.clone(), since));
-        let owners = &around.topology.plan.layout.owners;
+        let owners = &context.topology.plan.layout.owners;
         let is_up = |owner: &&NodeId| {
-            **owner == around.node || around.others.get(owner).is_some_and(|other| other.is_up)
+            **owner == context.node || context.others.get(owner).is_some_and(|other| other.is_up)
         };
-        let rank = owners.keys().filter(is_up).take_while(|&&owner| owner != around.node).count();
+        let rank = owners.keys().filter(is_up).take_while(|&&owner| owner != context.node).count();
         if rank >= MINORITY_PROPOSERS_MAX && 2 * owners.keys().filter(is_up).count() <= owners.len() {
             return None;
         }
-        let turn = since + PROPOSE_AFTER * u32::try_from(rank).unwrap_or(u32::MAX);
-        (owners.contains_key(&around.node) && now >= turn).then_some(Effect::Propose(plan))
+        let propose_at = since + PROPOSAL_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX);
+        (owners.contains_key(&context.node) && now >= propose_at).then_some(TransitionEffect::Propose(plan))
     }
 
     /// The desired layout, excluding nodes that have been down for too long.
-    fn wanted(&mut self, around: &Around<'_>) -> Layout {
-        let mut wanted = around.topology.wanted();
-        let layout = &around.topology.plan.layout;
-        wanted.owners.retain(|id, _| {
-            let is_gone = self.down.get(id).is_some_and(|&since| around.now.since(since) >= JOINER_PATIENCE);
-            layout.owners.contains_key(id) || !is_gone
+    fn desired_layout(&mut self, context: &TransitionContext<'_>) -> Layout {
+        let mut desired = context.topology.desired_layout();
+        let layout = &context.topology.plan.layout;
+        desired.owners.retain(|id, _| {
+            let has_timed_out =
+                self.down_since.get(id).is_some_and(|&since| context.now.since(since) >= JOIN_TIMEOUT);
+            layout.owners.contains_key(id) || !has_timed_out
         });
-        let gone = next::long_gone(around, &wanted);
-        wanted.owners.retain(|id, _| !gone.contains(id));
-        if self.wanted.as_ref().is_none_or(|(known, _)| *known != wanted) {
-            self.wanted = Some((wanted.clone(), around.now));
+        let replaced = next::owners_to_replace(context, &desired);
+        desired.owners.retain(|id, _| !replaced.contains(id));
+        if self.desired_layout.as_ref().is_none_or(|(previous, _)| *previous != desired) {
+            self.desired_layout = Some((desired.clone(), context.now));
         }
-        wanted
+        desired
     }
 
-    fn note_down(&mut self, around: &Around<'_>) {
-        for (&id, known) in around.others {
-            if known.is_up {
-                self.down.remove(&id);
+    fn track_down_members(&mut self, context: &TransitionContext<'_>) {
+        for (&id, member) in context.others {
+            if member.is_up {
+                self.down_since.remove(&id);
             } else {
-                self.down.entry(id).or_insert(around.now);
+                self.down_since.entry(id).or_insert(context.now);
             }
         }
-        self.down.retain(|id, _| around.others.contains_key(id));
+        self.down_since.retain(|id, _| context.others.contains_key(id));
     }
 }

@@ -46,8 +46,8 @@ fn every_planted_bug_is_found() {
         (Bug::IntentTimesOut, three_nodes(0)),
         (Bug::CoordinatorRegistersLate, three_nodes(1)),
         (Bug::DecisionMissed, three_nodes(1)),
-        (Bug::ForgottenEarly, three_nodes(1)),
-        (Bug::DecisionNotKept, four_nodes(1)),
+        (Bug::RecordsDeletedEarly, three_nodes(1)),
+        (Bug::DecisionNotPersisted, four_nodes(1)),
     ];
     for (bug, transaction) in bugs {
         let checker = Transaction { bug: Some(bug), ..transaction }.checker();

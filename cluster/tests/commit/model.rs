@@ -23,11 +23,11 @@ pub(crate) enum Bug {
     /// The coordinator has no entry until it proposes, and so misses an abort.
     CoordinatorRegistersLate,
     /// A node without a record acknowledges a decision without keeping it.
-    DecisionNotKept,
+    DecisionNotPersisted,
     /// The coordinator does not remember a decision that its node has acknowledged, and asks acceptors that prepare late.
     DecisionMissed,
     /// Records are deleted when a majority of the nodes knows the decision.
-    ForgottenEarly,
+    RecordsDeletedEarly,
 }
 
 /// The shape of the transaction. Sets of nodes are bit masks.
@@ -65,7 +65,7 @@ enum Recovery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
     Preparing,
-    Proposing { proposer: Proposer, asked: u8, learned: Option<Decision> },
+    Proposing { proposer: Proposer, requested: u8, learned: Option<Decision> },
     Applying { is_announced: bool, applied: u8 },
     Ended,
 }
@@ -86,7 +86,7 @@ pub(crate) struct State {
     phase: Phase,
     /// The nodes that the coordinator knows to have prepared: now, and at the time it proposed.
     prepared: u8,
-    counted: u8,
+    prepared_at_proposal: u8,
     /// The outcome as known to the coordinator. After an abort it reruns the commands.
     outcome: Option<Decision>,
     recoveries: u8,
@@ -113,7 +113,7 @@ impl Transaction {
         self.bug == Some(bug)
     }
 
-    fn each(&self, nodes: u8) -> impl Iterator<Item = usize> + use<> {
+    fn nodes_in(&self, nodes: u8) -> impl Iterator<Item = usize> + use<> {
         (0..self.nodes).filter(move |node| nodes & bit(*node) != 0)
     }
 
@@ -121,7 +121,7 @@ impl Transaction {
     fn handle(&self, node: &mut Node, request: PaxosRequest) -> PaxosReply {
         if node.memory.is_none() {
             match request {
-                PaxosRequest::Decide(decision) if self.has(Bug::DecisionNotKept) => {
+                PaxosRequest::Decide(decision) if self.has(Bug::DecisionNotPersisted) => {
                     return PaxosReply::Decided(decision);
                 }
                 _ if !request.creates_record() => return PaxosReply::Rejected(Ballot::ZERO),
@@ -149,10 +149,10 @@ impl Transaction {
             Body::Prepare => {}
             // Deletions reach the disk later, so a crash may undo them.
             Body::Cancel | Body::Forget => {
-                let kept =
+                let remaining =
                     node.memory.filter(|entry| body == Body::Cancel && entry.record != Default::default());
-                node.memory = kept.map(|entry| Entry { is_prepared: false, ..entry });
-                node.recovery = node.recovery.filter(|_| kept.is_some());
+                node.memory = remaining.map(|entry| Entry { is_prepared: false, ..entry });
+                node.recovery = node.recovery.filter(|_| remaining.is_some());
                 node.disk = if is_reply_lost { node.disk } else { node.memory };
             }
             Body::FromCoordinator(request) => {
@@ -192,15 +192,17 @@ impl Transaction {
         if let Some(index) = self.acceptors.iter().position(|acceptor| *acceptor == COORDINATOR) {
             proposer.on_reply(index, Some(reply));
         }
-        state.counted = state.prepared;
+        state.prepared_at_proposal = state.prepared;
         state.phase = match reply {
-            PaxosReply::Accepted(_) => Phase::Proposing { proposer, asked: bit(COORDINATOR), learned: None },
+            PaxosReply::Accepted(_) => {
+                Phase::Proposing { proposer, requested: bit(COORDINATOR), learned: None }
+            }
             _ => return self.abort(state),
         };
     }
 
     fn abort(&self, state: &mut State) {
-        state.network.extend(self.each(!bit(COORDINATOR)).map(|node| (node, Body::Cancel)));
+        state.network.extend(self.nodes_in(!bit(COORDINATOR)).map(|node| (node, Body::Cancel)));
         self.deliver(state, COORDINATOR, Body::Cancel, false);
         (state.phase, state.outcome) = (Phase::Ended, Some(Decision::Abort));
     }
@@ -208,7 +210,7 @@ impl Transaction {
     /// The coordinator's next step after it has proposed.
     fn coordinate(&self, state: &mut State) {
         match state.phase {
-            Phase::Proposing { mut proposer, asked, learned } => match (learned, proposer.advance()) {
+            Phase::Proposing { mut proposer, requested, learned } => match (learned, proposer.advance()) {
                 (Some(decision), _) | (_, NextStep::Decided(decision)) => {
                     state.outcome = Some(decision);
                     let applying = Phase::Applying { is_announced: false, applied: 0 };
@@ -218,14 +220,23 @@ impl Transaction {
                     let body = Body::FromCoordinator(PaxosRequest::Commit {
                         is_decisive: proposer.is_one_vote_short(),
                     });
-                    let voters = if self.has(Bug::DecisionMissed) { state.prepared } else { state.counted };
-                    let unasked = self.each(voters & !asked).filter(|node| self.acceptors.contains(node));
-                    state.network.extend(unasked.map(|node| (node, body)));
-                    state.phase = Phase::Proposing { proposer, asked: voters, learned };
+                    let voters = if self.has(Bug::DecisionMissed) {
+                        state.prepared
+                    } else {
+                        state.prepared_at_proposal
+                    };
+                    let not_requested =
+                        self.nodes_in(voters & !requested).filter(|node| self.acceptors.contains(node));
+                    state.network.extend(not_requested.map(|node| (node, body)));
+                    state.phase = Phase::Proposing { proposer, requested: voters, learned };
                 }
             },
-            Phase::Applying { applied, .. } if applied & state.counted == state.counted => {
-                state.network.extend(self.each(state.counted).map(|node| (node, Body::Forget)));
+            Phase::Applying { applied, .. }
+                if applied & state.prepared_at_proposal == state.prepared_at_proposal =>
+            {
+                state
+                    .network
+                    .extend(self.nodes_in(state.prepared_at_proposal).map(|node| (node, Body::Forget)));
                 state.phase = Phase::Ended;
             }
             Phase::Applying { is_announced: false, applied } => {
@@ -233,7 +244,7 @@ impl Transaction {
                     0 => Body::Cancel,
                     _ => Body::FromCoordinator(PaxosRequest::Decide(Decision::Commit)),
                 };
-                state.network.extend(Vec::from_iter(self.each(u8::MAX).map(|node| (node, body(node)))));
+                state.network.extend(Vec::from_iter(self.nodes_in(u8::MAX).map(|node| (node, body(node)))));
                 state.phase = Phase::Applying { is_announced: true, applied };
             }
             _ => {}
@@ -260,7 +271,7 @@ impl Transaction {
 
     fn announce(&self, state: &mut State, from: usize, decision: Decision) {
         state.nodes[from].recovery = Some(Recovery::Announcing { acknowledged: 0 });
-        self.send(state, from, self.each(u8::MAX), PaxosRequest::Decide(decision));
+        self.send(state, from, self.nodes_in(u8::MAX), PaxosRequest::Decide(decision));
     }
 
     /// The next step of the recovery at `from`.
@@ -270,17 +281,17 @@ impl Transaction {
             (Recovery::Proposing(_), Some(decision)) => self.announce(state, from, decision),
             (Recovery::Proposing(proposer), None) => match proposer.advance() {
                 NextStep::Propose { vote, acceptors } => {
-                    let promised = self.each(acceptors).map(|index| self.acceptors[index]);
+                    let promised = self.nodes_in(acceptors).map(|index| self.acceptors[index]);
                     self.send(state, from, promised, PaxosRequest::Accept(vote));
                 }
                 NextStep::Decided(decision) => self.announce(state, from, decision),
                 NextStep::Pending | NextStep::Failed => return None,
             },
             (Recovery::Announcing { acknowledged }, _) => {
-                let needed = if self.has(Bug::ForgottenEarly) { self.nodes / 2 + 1 } else { self.nodes };
+                let needed = if self.has(Bug::RecordsDeletedEarly) { self.nodes / 2 + 1 } else { self.nodes };
                 (acknowledged.count_ones() as usize >= needed).then_some(())?;
                 node.recovery = None;
-                state.network.extend(self.each(u8::MAX).map(|node| (node, Body::Forget)));
+                state.network.extend(self.nodes_in(u8::MAX).map(|node| (node, Body::Forget)));
             }
         }
         Some(())
@@ -294,14 +305,15 @@ impl Transaction {
     /// Once any part of the transaction is visible, a majority of each key's replicas has applied it or
     /// blocks the key with an intent.
     fn is_atomic(&self, state: &State) -> bool {
-        let holds = |node: &usize| {
+        let has_rows_or_intent = |node: &usize| {
             let Node { has_applied, memory, disk, .. } = state.nodes[*node];
             has_applied || [memory, disk].iter().all(|entry| entry.is_some_and(|entry| entry.is_prepared))
         };
-        let is_held =
-            |replicas: &u8| 2 * self.each(*replicas).filter(holds).count() > replicas.count_ones() as usize;
+        let has_majority = |replicas: &u8| {
+            2 * self.nodes_in(*replicas).filter(has_rows_or_intent).count() > replicas.count_ones() as usize
+        };
         !Transaction::is_visible(state)
-            || state.outcome != Some(Decision::Abort) && self.keys.iter().all(is_held)
+            || state.outcome != Some(Decision::Abort) && self.keys.iter().all(has_majority)
     }
 
     /// Any node with an intent reaches a decision with any majority of the acceptors, and that decision preserves atomicity.
@@ -313,7 +325,7 @@ impl Transaction {
             let (mut state, ballot) = (state.clone(), Ballot { round: u32::MAX, node: 0 });
             let (mut proposer, mut request) = (Proposer::new(ballot, count), PaxosRequest::Promise(ballot));
             let decision = loop {
-                for index in self.each(majority) {
+                for index in self.nodes_in(majority) {
                     proposer
                         .on_reply(index, Some(self.handle(&mut state.nodes[self.acceptors[index]], request)));
                 }
@@ -326,7 +338,7 @@ impl Transaction {
             state.nodes.iter_mut().for_each(|node| _ = self.handle(node, PaxosRequest::Decide(decision)));
             self.is_atomic(&state)
         };
-        !self.each(u8::MAX).any(|node| is_in_doubt(&node)) || majorities.into_iter().all(recovers)
+        !self.nodes_in(u8::MAX).any(|node| is_in_doubt(&node)) || majorities.into_iter().all(recovers)
     }
 }
 
@@ -339,9 +351,9 @@ impl Model for Transaction {
         if !self.has(Bug::CoordinatorRegistersLate) {
             nodes[COORDINATOR].memory = Some(Entry { is_prepared: true, ..Entry::default() });
         }
-        let network = self.each(!bit(COORDINATOR)).map(|node| (node, Body::Prepare)).collect();
+        let network = self.nodes_in(!bit(COORDINATOR)).map(|node| (node, Body::Prepare)).collect();
         let (phase, prepared) = (Phase::Preparing, bit(COORDINATOR));
-        vec![State { nodes, network, phase, prepared, counted: 0, outcome: None, recoveries: 0 }]
+        vec![State { nodes, network, phase, prepared, prepared_at_proposal: 0, outcome: None, recoveries: 0 }]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -413,7 +425,7 @@ impl Model for Transaction {
             *learned = learned.or(state.nodes[COORDINATOR].memory.and_then(|entry| entry.record.decision));
         }
         if state.phase == Phase::Ended {
-            (state.prepared, state.counted) = (0, 0);
+            (state.prepared, state.prepared_at_proposal) = (0, 0);
         }
         (state != *last).then_some(state)
     }

@@ -2,28 +2,25 @@
 //! prints its seed; `GYRE_SEED=n` runs only that seed. For measurements of larger clusters, run `cargo run
 //! --release -p gyre-cluster --example gossip_figures`.
 
-#![expect(
-    clippy::indexing_slicing,
-    reason = "test code, where a panic is a test failure"
-)]
+#![expect(clippy::indexing_slicing, reason = "test code, where a panic is a test failure")]
 
 mod world;
 
-use gyre_cluster::gossip::{GossipSettings, Liveness, TopologyMark};
+use gyre_cluster::gossip::{GossipSettings, Liveness, TopologyFingerprint};
 use gyre_cluster::time::MonoMicros;
 use world::{Verdict, World};
 
 const SEEDS: u64 = 5;
 
 /// Runs `check` on clusters of 10 and 50 nodes which have run for `warm_ms`, under several seeds.
-fn in_worlds(warm_ms: u64, claim: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
+fn for_each_cluster(warm_ms: u64, check: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
     let chosen = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = chosen.map_or(0..SEEDS, |seed| seed..seed + 1);
     for (count, seed) in [10, 50].into_iter().flat_map(|count| seeds.clone().map(move |seed| (count, seed))) {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(count, seed, GossipSettings::default());
             world.run_for(warm_ms);
-            claim(&mut world);
+            check(&mut world);
         });
         if let Err(panic) = outcome {
             eprintln!("failing: {count} nodes, GYRE_SEED={seed}");
@@ -47,21 +44,21 @@ fn downs(world: &World) -> Vec<Verdict> {
 }
 
 #[test]
-fn nodes_that_start_together_are_up_to_each_other_within_seconds() {
-    in_worlds(8_000, |world| {
+fn nodes_that_start_together_mark_each_other_up_within_seconds() {
+    for_each_cluster(8_000, |world| {
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
         assert!(pairs(world).all(|(a, b)| {
             let view = world.gossip(a).peer(world.id(b), MonoMicros(world.now_us())).unwrap();
-            view.about.is_some()
+            view.node_state.is_some()
         }));
     });
 }
 
 #[test]
-fn a_crash_is_noticed_by_all_and_by_nobody_too_soon() {
-    in_worlds(120_000, |world| {
-        world.run_off_beat();
-        let (dead, at_us) = (world.any(), world.now_us());
+fn every_node_detects_a_crash_within_the_expected_window() {
+    for_each_cluster(120_000, |world| {
+        world.run_for_random_offset();
+        let (dead, at_us) = (world.random_node(), world.now_us());
         world.crash(dead);
         world.run_for(30_000);
         let found = downs(world);
@@ -76,8 +73,8 @@ fn a_crash_is_noticed_by_all_and_by_nobody_too_soon() {
 
 #[test]
 fn a_crashed_node_is_up_again_within_seconds_of_its_restart() {
-    in_worlds(60_000, |world| {
-        let dead = world.any();
+    for_each_cluster(60_000, |world| {
+        let dead = world.random_node();
         world.crash(dead);
         world.run_for(60_000);
         assert!(pairs(world).filter(|(_, b)| *b == dead).all(|(a, b)| !is_up(world, a, b)));
@@ -88,8 +85,8 @@ fn a_crashed_node_is_up_again_within_seconds_of_its_restart() {
 }
 
 #[test]
-fn a_node_that_restarts_while_another_is_dead_never_takes_the_dead_for_up() {
-    in_worlds(60_000, |world| {
+fn a_restarted_node_never_marks_a_dead_node_up() {
+    for_each_cluster(60_000, |world| {
         let (dead, restarted) = (0, 1);
         world.crash(dead);
         world.run_for(60_000);
@@ -109,34 +106,34 @@ fn a_node_that_restarts_while_another_is_dead_never_takes_the_dead_for_up() {
 }
 
 #[test]
-fn a_node_back_from_a_minute_of_sleep_is_up_and_has_suspected_nobody() {
-    in_worlds(60_000, |world| {
-        let asleep = world.any();
-        world.pause(asleep, 60_000);
+fn a_node_paused_for_a_minute_recovers_and_suspects_no_peer() {
+    for_each_cluster(60_000, |world| {
+        let paused = world.random_node();
+        world.pause(paused, 60_000);
         world.run_for(59_000);
         assert_eq!(downs(world).len(), world.count() - 1, "all other nodes have marked it down");
         world.run_for(9_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
-        assert!(downs(world).iter().all(|verdict| verdict.observer != asleep));
+        assert!(downs(world).iter().all(|verdict| verdict.observer != paused));
     });
 }
 
 #[test]
-fn both_sides_of_a_cut_see_each_other_down_and_up_again_when_it_heals() {
-    in_worlds(60_000, |world| {
+fn the_sides_of_a_partition_mark_each_other_down_until_it_heals() {
+    for_each_cluster(60_000, |world| {
         let half = world.count() / 2;
-        world.cut(|node| node < half);
+        world.partition(|node| node < half);
         world.run_for(60_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b) == ((a < half) == (b < half))));
-        world.cut(|_| false);
+        world.partition(|_| false);
         world.run_for(10_000);
         assert!(pairs(world).all(|(a, b)| is_up(world, a, b)));
     });
 }
 
 #[test]
-fn a_fifth_of_all_messages_lost_makes_nobody_suspicious() {
-    in_worlds(20_000, |world| {
+fn twenty_percent_message_loss_causes_no_false_suspicion() {
+    for_each_cluster(20_000, |world| {
         world.loss_per_mille = 200;
         world.run_for(300_000);
         assert_eq!(downs(world), []);
@@ -144,11 +141,11 @@ fn a_fifth_of_all_messages_lost_makes_nobody_suspicious() {
 }
 
 #[test]
-fn a_change_reaches_everyone_in_a_few_rounds() {
-    in_worlds(20_000, |world| {
+fn a_change_reaches_all_nodes_in_a_few_rounds() {
+    for_each_cluster(20_000, |world| {
         for _ in 0..5 {
-            world.run_off_beat();
-            let node = world.any();
+            world.run_for_random_offset();
+            let node = world.random_node();
             let change = world.change(node);
             world.run_for(10_000);
             let spread = world.spread_us(change).expect("the change reaches all nodes in ten rounds");
@@ -158,15 +155,15 @@ fn a_change_reaches_everyone_in_a_few_rounds() {
 }
 
 #[test]
-fn a_new_document_reaches_everyone_though_it_is_sent_only_where_it_differs() {
-    in_worlds(20_000, |world| {
-        let before = TopologyMark::of(world.document(0));
-        let mut newer = world.document(0).clone();
+fn a_new_topology_reaches_all_nodes() {
+    for_each_cluster(20_000, |world| {
+        let before = TopologyFingerprint::of(world.topology(0));
+        let mut newer = world.topology(0).clone();
         newer.plan.epoch += 1;
         world.install(0, newer.clone());
         world.run_for(10_000);
-        assert_ne!(TopologyMark::of(&newer), before);
-        assert!((0..world.count()).all(|node| *world.document(node) == newer));
+        assert_ne!(TopologyFingerprint::of(&newer), before);
+        assert!((0..world.count()).all(|node| *world.topology(node) == newer));
     });
 }
 

@@ -21,14 +21,14 @@ pub(crate) enum Outcome {
 
 /// Follows every order of events until it ends or reaches a visited state.
 pub(crate) fn explore(model: &Model) -> Outcome {
-    let mut seen: HashSet<u128, BuildHasherDefault<Mix>> = HashSet::from_iter([START.packed()]);
+    let mut seen: HashSet<u128, BuildHasherDefault<PackedHasher>> = HashSet::from_iter([START.packed()]);
     // The stack of states to expand, each with the event that led to it and the path length before that
     // event.
-    let mut ahead = vec![(START, None, 0)];
+    let mut stack = vec![(START, None, 0)];
     let mut path = Vec::new();
     let mut next = Vec::new();
-    while let Some((state, event, before)) = ahead.pop() {
-        path.truncate(before);
+    while let Some((state, event, depth)) = stack.pop() {
+        path.truncate(depth);
         path.extend(event);
         if state.read == Read::Missed {
             return Outcome::Missed(path);
@@ -39,7 +39,7 @@ pub(crate) fn explore(model: &Model) -> Outcome {
         model.events(&state, &mut next);
         for (event, state) in next.drain(..) {
             if seen.insert(state.packed()) {
-                ahead.push((state, Some(event), path.len()));
+                stack.push((state, Some(event), path.len()));
             }
         }
     }
@@ -48,9 +48,9 @@ pub(crate) fn explore(model: &Model) -> Outcome {
 
 /// A hasher for one packed state. Much faster than the standard hasher, which also resists collision attacks.
 #[derive(Default)]
-struct Mix(u64);
+struct PackedHasher(u64);
 
-impl Hasher for Mix {
+impl Hasher for PackedHasher {
     fn write_u128(&mut self, packed: u128) {
         // The set uses the lowest bits first; the fold and the multiplication mix every field into them.
         let product = (packed ^ packed >> 67).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);

@@ -24,49 +24,49 @@ mod state;
 
 use explorer::{Outcome, explore};
 use rules::Model;
-use state::Weakening;
+use state::PlantedBug;
 
 /// Checks all states of a transition from the owners `old` to the owners `new`, in which the owners
 /// `dead_owners` have been declared dead.
 ///
 /// Also asserts the number of states, since a rule that accidentally disabled some event would make the check
 /// vacuous.
-fn holds(old: &str, new: &str, given_up: &str, states: usize) {
-    let outcome = explore(&Model::new(old, new, given_up, None));
-    assert_eq!(outcome, Outcome::Holds { states }, "{old} to {new}, declared dead: {given_up:?}");
+fn assert_safe(old: &str, new: &str, dead_owners: &str, states: usize) {
+    let outcome = explore(&Model::new(old, new, dead_owners, None));
+    assert_eq!(outcome, Outcome::Holds { states }, "{old} to {new}, declared dead: {dead_owners:?}");
 }
 
 #[test]
 fn no_read_misses_the_write_while_a_node_joins() {
-    holds("ABC", "ABD", "", 3_602_589);
+    assert_safe("ABC", "ABD", "", 3_602_589);
 }
 
 #[test]
-fn no_read_misses_the_write_though_a_given_up_owner_still_answers_some() {
-    holds("ABC", "ABD", "C", 308_281);
+fn no_read_misses_the_write_if_an_owner_declared_dead_still_responds() {
+    assert_safe("ABC", "ABD", "C", 308_281);
 }
 
 #[test]
 fn no_read_misses_the_write_while_the_number_of_owners_changes() {
-    holds("A", "ABC", "", 12_716);
-    holds("AB", "ABC", "", 79_465);
-    holds("ABC", "A", "", 49_560);
+    assert_safe("A", "ABC", "", 12_716);
+    assert_safe("AB", "ABC", "", 79_465);
+    assert_safe("ABC", "A", "", 49_560);
 }
 
 #[test]
 fn no_read_misses_the_write_while_the_only_owner_is_replaced() {
-    holds("A", "B", "", 1_528);
+    assert_safe("A", "B", "", 1_528);
 }
 
 #[test]
 #[ignore = "long: make nightly"]
 fn no_read_misses_the_write_while_two_of_three_owners_are_replaced() {
-    holds("ABC", "ADE", "", 47_298_634);
+    assert_safe("ABC", "ADE", "", 47_298_634);
 }
 
 #[test]
 #[ignore = "long: make nightly"]
-fn no_read_misses_the_write_between_three_and_five_owners_as_far_as_looked() {
+fn no_read_misses_the_write_between_three_and_five_owners_up_to_the_state_limit() {
     for (old, new) in [("ABC", "ABCDE"), ("ABCDE", "ABC")] {
         assert_eq!(explore(&Model::new(old, new, "", None)), Outcome::Unfinished, "{old} to {new}");
     }
@@ -74,18 +74,18 @@ fn no_read_misses_the_write_between_three_and_five_owners_as_far_as_looked() {
 
 #[test]
 fn without_any_one_of_the_rules_a_read_misses_the_write() {
-    for (weakening, old, new) in [
-        (Weakening::NoFences, "ABC", "ABD"),
-        (Weakening::BridgeReadsCountOld, "ABC", "ABD"),
-        (Weakening::BridgeWritesCountOld, "ABC", "ABD"),
-        (Weakening::BridgeReadsAskOld, "ABC", "ABD"),
-        (Weakening::OneSourceLess, "ABC", "ABD"),
-        (Weakening::FreshNeedNotCompare, "ABC", "ABD"),
-        (Weakening::EmptiedAnswer, "ABC", "ABD"),
+    for (bug, old, new) in [
+        (PlantedBug::NoFences, "ABC", "ABD"),
+        (PlantedBug::BridgeReadsCountOld, "ABC", "ABD"),
+        (PlantedBug::BridgeWritesCountOld, "ABC", "ABD"),
+        (PlantedBug::BridgeReadsQueryOld, "ABC", "ABD"),
+        (PlantedBug::OneSourceFewer, "ABC", "ABD"),
+        (PlantedBug::NewOwnersSkipRepair, "ABC", "ABD"),
+        (PlantedBug::RespondsAfterDeletion, "ABC", "ABD"),
         // The only one of these transitions in which the majority shrinks.
-        (Weakening::StayingNeedNotCompare, "ABC", "A"),
+        (PlantedBug::RemainingOwnersSkipRepair, "ABC", "A"),
     ] {
-        let outcome = explore(&Model::new(old, new, "", Some(weakening)));
-        assert!(matches!(outcome, Outcome::Missed(_)), "{weakening:?}, {old} to {new}: {outcome:?}");
+        let outcome = explore(&Model::new(old, new, "", Some(bug)));
+        assert!(matches!(outcome, Outcome::Missed(_)), "{bug:?}, {old} to {new}: {outcome:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! The transition relation of the model: the events that are enabled in each state.
 
-use crate::state::{Event, Nodes, Read, State, Step, Weakening, Write};
+use crate::state::{Event, Nodes, PlantedBug, Read, State, Step, Write};
 use gyre_cluster::level::{Consistency, Quorum};
 
 /// The model of one ring transition.
@@ -9,198 +9,201 @@ pub(crate) struct Model {
     new: Nodes,
     /// Old owners that were declared dead. They are neither fenced nor used for anti-entropy, but still
     /// reply to coordinators that reach them.
-    given_up: Nodes,
-    weakening: Option<Weakening>,
-    old_agree: Quorum,
-    new_agree: Quorum,
+    dead_owners: Nodes,
+    bug: Option<PlantedBug>,
+    old_quorum: Quorum,
+    new_quorum: Quorum,
     /// The old owners with which an owner must have completed anti-entropy.
     sources: Quorum,
 }
 
 impl Model {
-    pub(crate) fn new(old: &str, new: &str, given_up: &str, weakening: Option<Weakening>) -> Model {
-        let [old, new, given_up] = [old, new, given_up].map(Nodes::named);
+    pub(crate) fn new(old: &str, new: &str, dead_owners: &str, bug: Option<PlantedBug>) -> Model {
+        let [old, new, dead_owners] = [old, new, dead_owners].map(Nodes::named);
         let majority = |owners: Nodes| Consistency::Quorum.needed(owners.count());
         // Any set of this many owners intersects every majority.
         let enough = old.count() - majority(old) + 1;
-        let leaving = old.without(new | given_up);
-        let sources = if weakening == Some(Weakening::OneSourceLess) {
+        let leaving = old.without(new | dead_owners);
+        let sources = if bug == Some(PlantedBug::OneSourceFewer) {
             Quorum::of(old.0, enough - 1)
         } else {
             Quorum::of(old.0, enough).and(Quorum::of(leaving.0, leaving.count()))
         };
-        let [old_agree, new_agree] = [old, new].map(|owners| Quorum::of(owners.0, majority(owners)));
-        Model { old, new, given_up, weakening, old_agree, new_agree, sources }
+        let [old_quorum, new_quorum] = [old, new].map(|owners| Quorum::of(owners.0, majority(owners)));
+        Model { old, new, dead_owners, bug, old_quorum, new_quorum, sources }
     }
 
-    fn lacks(&self, rule: Weakening) -> bool {
-        self.weakening == Some(rule)
+    fn has_bug(&self, bug: PlantedBug) -> bool {
+        self.bug == Some(bug)
     }
 
     /// Appends every enabled event, with its successor state, to `next`.
-    pub(crate) fn events(&self, now: &State, next: &mut Vec<(Event, State)>) {
-        self.decide(now, next);
-        self.compare(now, next);
-        self.empty(now, next);
-        self.write(now, next);
-        self.read(now, next);
+    pub(crate) fn events(&self, state: &State, next: &mut Vec<(Event, State)>) {
+        self.decide(state, next);
+        self.anti_entropy(state, next);
+        self.delete_key(state, next);
+        self.write(state, next);
+        self.read(state, next);
     }
 
-    fn decide(&self, now: &State, next: &mut Vec<(Event, State)>) {
-        let steps: &[Step] = match now.step {
-            Step::Fill => &[Step::Bridge, Step::Cancelled],
-            Step::Bridge if self.is_filled(now) => &[Step::Closed, Step::Cancelled],
-            Step::Bridge => &[Step::Cancelled],
-            Step::Closed | Step::Cancelled => &[],
+    fn decide(&self, state: &State, next: &mut Vec<(Event, State)>) {
+        let steps: &[Step] = match state.step {
+            Step::Streaming => &[Step::Bridge, Step::Canceled],
+            Step::Bridge if self.is_streaming_complete(state) => &[Step::Closed, Step::Canceled],
+            Step::Bridge => &[Step::Canceled],
+            Step::Closed | Step::Canceled => &[],
         };
-        next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*now })));
+        next.extend(steps.iter().map(|step| (Event::Decide(*step), State { step: *step, ..*state })));
     }
 
     /// Whether every new owner has completed anti-entropy with enough old owners, counting itself. Owners
     /// that stay must do so only if the majority shrinks.
-    fn is_filled(&self, now: &State) -> bool {
-        let shrinks = self.new_agree.needed() < self.old_agree.needed();
+    fn is_streaming_complete(&self, state: &State) -> bool {
+        let shrinks = self.new_quorum.needed() < self.old_quorum.needed();
         self.new.each().all(|node| {
-            let must = if self.old.has(node) {
-                shrinks && !self.lacks(Weakening::StayingNeedNotCompare)
+            let is_required = if self.old.has(node) {
+                shrinks && !self.has_bug(PlantedBug::RemainingOwnersSkipRepair)
             } else {
-                !self.lacks(Weakening::FreshNeedNotCompare)
+                !self.has_bug(PlantedBug::NewOwnersSkipRepair)
             };
-            let itself = if now.fenced.has(node) { node } else { Nodes(0) };
-            !must || self.sources.is_met_with((now.compared[node.index()] | itself).0)
+            let itself = if state.fenced.has(node) { node } else { Nodes(0) };
+            !is_required || self.sources.is_met_with((state.synced_with[node.index()] | itself).0)
         })
     }
 
     /// Fences, and anti-entropy with fenced nodes. Only the new owner receives rows, since extra copies could
     /// only mask faults.
-    fn compare(&self, now: &State, next: &mut Vec<(Event, State)>) {
-        if now.step != Step::Bridge {
+    fn anti_entropy(&self, state: &State, next: &mut Vec<(Event, State)>) {
+        if state.step != Step::Bridge {
             return;
         }
-        let heard = self.old.without(self.given_up);
-        let sources = if self.lacks(Weakening::NoFences) { heard } else { now.fenced };
-        for node in heard.without(sources).each() {
-            next.push((Event::Fence(node), State { fenced: now.fenced | node, ..*now }));
+        let reachable = self.old.without(self.dead_owners);
+        let sources = if self.has_bug(PlantedBug::NoFences) { reachable } else { state.fenced };
+        for node in reachable.without(sources).each() {
+            next.push((Event::Fence(node), State { fenced: state.fenced | node, ..*state }));
         }
         for node in self.new.each() {
             for with in sources.without(node).each() {
-                let mut after = *now;
-                after.compared[node.index()] = now.compared[node.index()] | with;
-                if now.holding.has(with) {
-                    after.holding = now.holding | node;
+                let mut after = *state;
+                after.synced_with[node.index()] = state.synced_with[node.index()] | with;
+                if state.holding.has(with) {
+                    after.holding = state.holding | node;
                 }
-                next.push((Event::Compare { node, with }, after));
+                next.push((Event::AntiEntropy { node, with }, after));
             }
         }
     }
 
     /// Nodes that do not own the key after the transition delete it.
-    fn empty(&self, now: &State, next: &mut Vec<(Event, State)>) {
+    fn delete_key(&self, state: &State, next: &mut Vec<(Event, State)>) {
         // No request relies on new owners before Close, so after a cancellation they can delete the key
         // without rejecting later requests.
-        let (losing, refusing) = match now.step {
-            Step::Fill | Step::Bridge => return,
+        let (losing, rejects_requests) = match state.step {
+            Step::Streaming | Step::Bridge => return,
             Step::Closed => (self.old.without(self.new), true),
-            Step::Cancelled => (self.new.without(self.old), false),
+            Step::Canceled => (self.new.without(self.old), false),
         };
         for node in losing.each() {
-            let emptied = if refusing { now.emptied | node } else { now.emptied };
-            next.push((Event::Empty(node), State { emptied, holding: now.holding.without(node), ..*now }));
+            let deleted = if rejects_requests { state.deleted | node } else { state.deleted };
+            next.push((
+                Event::DeleteKey(node),
+                State { deleted, holding: state.holding.without(node), ..*state },
+            ));
         }
     }
 
     /// The steps that a coordinator may believe to be current: any step so far. A canceled transition was
     /// never closed.
-    fn known(now: &State) -> impl Iterator<Item = Step> {
-        let latest = now.step;
-        [Step::Fill, Step::Bridge, Step::Closed, Step::Cancelled]
+    fn possible_views(state: &State) -> impl Iterator<Item = Step> {
+        let latest = state.step;
+        [Step::Streaming, Step::Bridge, Step::Closed, Step::Canceled]
             .into_iter()
             .filter(move |step| *step <= latest && (*step != Step::Closed || latest == Step::Closed))
     }
 
     /// Whether `node` replies to a coordinator whose latest known step is `view`.
-    fn answers(&self, now: &State, node: Nodes, by: Step) -> bool {
-        let emptied = now.emptied.has(node) && !self.lacks(Weakening::EmptiedAnswer);
-        !(now.fenced.has(node) && by < Step::Bridge || emptied && by < Step::Closed)
+    fn responds(&self, state: &State, node: Nodes, view: Step) -> bool {
+        let deleted = state.deleted.has(node) && !self.has_bug(PlantedBug::RespondsAfterDeletion);
+        !(state.fenced.has(node) && view < Step::Bridge || deleted && view < Step::Closed)
     }
 
     /// The quorum for a request made under the step `view`. `old_suffice` enables a weakening.
-    fn level(&self, by: Step, old_suffice: bool) -> Quorum {
-        match by {
-            Step::Bridge if !old_suffice => self.old_agree.and(self.new_agree),
-            Step::Fill | Step::Bridge | Step::Cancelled => self.old_agree,
-            Step::Closed => self.new_agree,
+    fn level(&self, view: Step, old_suffice: bool) -> Quorum {
+        match view {
+            Step::Bridge if !old_suffice => self.old_quorum.and(self.new_quorum),
+            Step::Streaming | Step::Bridge | Step::Canceled => self.old_quorum,
+            Step::Closed => self.new_quorum,
         }
     }
 
-    fn write(&self, now: &State, next: &mut Vec<(Event, State)>) {
-        let (by, acked) = match now.write {
+    fn write(&self, state: &State, next: &mut Vec<(Event, State)>) {
+        let (view, acked) = match state.write {
             Write::Known => return,
             Write::Unsent => {
-                next.extend(Model::known(now).map(|by| {
-                    let write = Write::Running { by, acked: Nodes(0) };
-                    (Event::BeginWrite { by }, State { write, ..*now })
+                next.extend(Model::possible_views(state).map(|view| {
+                    let write = Write::Running { view, acked: Nodes(0) };
+                    (Event::BeginWrite { view }, State { write, ..*state })
                 }));
                 return;
             }
-            Write::Running { by, acked } => (by, acked),
+            Write::Running { view, acked } => (view, acked),
         };
-        let to = match by {
+        let to = match view {
             // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row to them at any
             // time.
-            Step::Fill | Step::Bridge => self.old | self.new,
+            Step::Streaming | Step::Bridge => self.old | self.new,
             Step::Closed => self.new,
-            Step::Cancelled => self.old,
+            Step::Canceled => self.old,
         };
-        for node in to.without(acked).each().filter(|node| self.answers(now, *node, by)) {
-            let write = Write::Running { by, acked: acked | node };
-            next.push((Event::Store(node), State { write, holding: now.holding | node, ..*now }));
+        for node in to.without(acked).each().filter(|node| self.responds(state, *node, view)) {
+            let write = Write::Running { view, acked: acked | node };
+            next.push((Event::Store(node), State { write, holding: state.holding | node, ..*state }));
         }
-        if self.level(by, self.lacks(Weakening::BridgeWritesCountOld)).is_met_with(acked.0) {
-            next.push((Event::Acknowledge, State { write: Write::Known, read: Read::Unsent, ..*now }));
+        if self.level(view, self.has_bug(PlantedBug::BridgeWritesCountOld)).is_met_with(acked.0) {
+            next.push((Event::Acknowledge, State { write: Write::Known, read: Read::Unsent, ..*state }));
         }
     }
 
-    fn read(&self, now: &State, next: &mut Vec<(Event, State)>) {
-        let (by, answered, holding, repaired) = match now.read {
+    fn read(&self, state: &State, next: &mut Vec<(Event, State)>) {
+        let (view, responded, holding, repaired) = match state.read {
             Read::Ended | Read::Missed => return,
             Read::Unsent => {
-                next.extend(Model::known(now).map(|by| {
-                    let [answered, holding, repaired] = [Nodes(0); 3];
-                    let read = Read::Running { by, answered, holding, repaired };
-                    (Event::BeginRead { by }, State { read, ..*now })
+                next.extend(Model::possible_views(state).map(|view| {
+                    let [responded, holding, repaired] = [Nodes(0); 3];
+                    let read = Read::Running { view, responded, holding, repaired };
+                    (Event::BeginRead { view }, State { read, ..*state })
                 }));
                 return;
             }
-            Read::Running { by, answered, holding, repaired } => (by, answered, holding, repaired),
+            Read::Running { view, responded, holding, repaired } => (view, responded, holding, repaired),
         };
-        let asks_old = self.lacks(Weakening::BridgeReadsAskOld);
-        let level = self.level(by, asks_old || self.lacks(Weakening::BridgeReadsCountOld));
-        if !level.is_met_with(answered.0) {
-            let of = match by {
-                Step::Bridge if !asks_old => self.old | self.new,
-                Step::Fill | Step::Bridge | Step::Cancelled => self.old,
+        let queries_old = self.has_bug(PlantedBug::BridgeReadsQueryOld);
+        let level = self.level(view, queries_old || self.has_bug(PlantedBug::BridgeReadsCountOld));
+        if !level.is_met_with(responded.0) {
+            let targets = match view {
+                Step::Bridge if !queries_old => self.old | self.new,
+                Step::Streaming | Step::Bridge | Step::Canceled => self.old,
                 Step::Closed => self.new,
             };
-            for node in of.without(answered).each().filter(|node| self.answers(now, *node, by)) {
-                let holding = if now.holding.has(node) { holding | node } else { holding };
-                let read = Read::Running { by, answered: answered | node, holding, repaired };
-                next.push((Event::Ask(node), State { read, ..*now }));
+            for node in targets.without(responded).each().filter(|node| self.responds(state, *node, view)) {
+                let holding = if state.holding.has(node) { holding | node } else { holding };
+                let read = Read::Running { view, responded: responded | node, holding, repaired };
+                next.push((Event::Query(node), State { read, ..*state }));
             }
         } else if holding == Nodes(0) {
-            let read = if now.write == Write::Known { Read::Missed } else { Read::Ended };
-            next.push((Event::ShowNothing, State { read, ..*now }));
+            let read = if state.write == Write::Known { Read::Missed } else { Read::Ended };
+            next.push((Event::ReturnNothing, State { read, ..*state }));
         } else {
             // Read repair: the read returns the row only once a quorum holds it, so that later reads cannot
             // go back in time.
-            let lacking = answered.without(holding | repaired);
-            for node in lacking.each().filter(|node| self.answers(now, *node, by)) {
-                let read = Read::Running { by, answered, holding, repaired: repaired | node };
-                next.push((Event::Repair(node), State { read, holding: now.holding | node, ..*now }));
+            let lacking = responded.without(holding | repaired);
+            for node in lacking.each().filter(|node| self.responds(state, *node, view)) {
+                let read = Read::Running { view, responded, holding, repaired: repaired | node };
+                next.push((Event::Repair(node), State { read, holding: state.holding | node, ..*state }));
             }
             if level.is_met_with((holding | repaired).0) {
-                let read = if now.write == Write::Known { Read::Ended } else { Read::Unsent };
-                next.push((Event::Show, State { write: Write::Known, read, ..*now }));
+                let read = if state.write == Write::Known { Read::Ended } else { Read::Unsent };
+                next.push((Event::ReturnRow, State { write: Write::Known, read, ..*state }));
             }
         }
     }

@@ -55,13 +55,13 @@ pub(crate) const NODES_MAX: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
     /// The old owners serve requests, as if there were no transition, while data streams to the new owners.
-    Fill,
+    Streaming,
     /// Requests need a quorum of both the old and the new owners, while a final anti-entropy pass runs.
     Bridge,
     /// The new owners serve requests.
     Closed,
     /// The old owners serve requests, as before. This step and `Closed` are final.
-    Cancelled,
+    Canceled,
 }
 
 /// The single write. A coordinator that times out needs no state of its own: it just takes no further action.
@@ -70,7 +70,7 @@ pub(crate) enum Write {
     Unsent,
     /// `view` is the latest step its coordinator knows.
     Running {
-        by: Step,
+        view: Step,
         acked: Nodes,
     },
     /// Acknowledged, or returned by a read. Every later read must find the write.
@@ -84,8 +84,8 @@ pub(crate) enum Read {
     /// Of the nodes in `responded`, those in `holding` had the row, and those in `repaired` received it from
     /// this read.
     Running {
-        by: Step,
-        answered: Nodes,
+        view: Step,
+        responded: Nodes,
         holding: Nodes,
         repaired: Nodes,
     },
@@ -102,19 +102,19 @@ pub(crate) struct State {
     pub(crate) holding: Nodes,
     pub(crate) fenced: Nodes,
     /// Old owners that have deleted the key after losing it.
-    pub(crate) emptied: Nodes,
+    pub(crate) deleted: Nodes,
     /// For each node, the owners with which it has completed anti-entropy since they were fenced.
-    pub(crate) compared: [Nodes; NODES_MAX],
+    pub(crate) synced_with: [Nodes; NODES_MAX],
     pub(crate) write: Write,
     pub(crate) read: Read,
 }
 
 pub(crate) const START: State = State {
-    step: Step::Fill,
+    step: Step::Streaming,
     holding: Nodes(0),
     fenced: Nodes(0),
-    emptied: Nodes(0),
-    compared: [Nodes(0); NODES_MAX],
+    deleted: Nodes(0),
+    synced_with: [Nodes(0); NODES_MAX],
     write: Write::Unsent,
     read: Read::Unsent,
 };
@@ -122,24 +122,25 @@ pub(crate) const START: State = State {
 impl State {
     /// Packs the state injectively into 16 bytes, since millions are kept.
     pub(crate) fn packed(&self) -> u128 {
-        let [a, b, c, d, e] = self.compared.map(|nodes| nodes.0);
+        let [a, b, c, d, e] = self.synced_with.map(|nodes| nodes.0);
         let [write, acked] = match self.write {
             Write::Unsent => [0; 2],
             Write::Known => [1, 0],
-            Write::Running { by, acked } => [2 + by as u8, acked.0],
+            Write::Running { view, acked } => [2 + view as u8, acked.0],
         };
-        let [read, answered, holding, repaired] = match self.read {
+        let [read, responded, holding, repaired] = match self.read {
             Read::Unsent => [0; 4],
             Read::Ended => [1, 0, 0, 0],
             Read::Missed => [2, 0, 0, 0],
-            Read::Running { by, answered, holding, repaired } => {
-                [3 + by as u8, answered.0, holding.0, repaired.0]
+            Read::Running { view, responded, holding, repaired } => {
+                [3 + view as u8, responded.0, holding.0, repaired.0]
             }
         };
-        let [step, holders, fenced, emptied] =
-            [self.step as u8, self.holding.0, self.fenced.0, self.emptied.0];
+        let [step, holders, fenced, deleted] =
+            [self.step as u8, self.holding.0, self.fenced.0, self.deleted.0];
         u128::from_le_bytes([
-            step, holders, fenced, emptied, a, b, c, d, e, write, acked, read, answered, holding, repaired, 0,
+            step, holders, fenced, deleted, a, b, c, d, e, write, acked, read, responded, holding, repaired,
+            0,
         ])
     }
 }
@@ -150,21 +151,21 @@ impl State {
 pub(crate) enum Event {
     Decide(Step),
     Fence(Nodes),
-    Compare { node: Nodes, with: Nodes },
-    Empty(Nodes),
-    BeginWrite { by: Step },
+    AntiEntropy { node: Nodes, with: Nodes },
+    DeleteKey(Nodes),
+    BeginWrite { view: Step },
     Store(Nodes),
     Acknowledge,
-    BeginRead { by: Step },
-    Ask(Nodes),
+    BeginRead { view: Step },
+    Query(Nodes),
     Repair(Nodes),
-    Show,
-    ShowNothing,
+    ReturnRow,
+    ReturnNothing,
 }
 
 /// A planted bug: one rule of the protocol is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Weakening {
+pub(crate) enum PlantedBug {
     /// Owners run anti-entropy before the old owners are fenced.
     NoFences,
     /// In Bridge, a read is sent to all owners but counts only the old ones.
@@ -172,13 +173,13 @@ pub(crate) enum Weakening {
     /// In Bridge, a write is sent to all owners but counts only the old ones.
     BridgeWritesCountOld,
     /// The common approach: write to both sets, read from the old owners, run anti-entropy once, then switch.
-    BridgeReadsAskOld,
+    BridgeReadsQueryOld,
     /// Anti-entropy needs one old owner fewer, and need not include all that leave.
-    OneSourceLess,
+    OneSourceFewer,
     /// New owners skip anti-entropy.
-    FreshNeedNotCompare,
+    NewOwnersSkipRepair,
     /// Owners that stay skip anti-entropy even though the majority shrinks.
-    StayingNeedNotCompare,
+    RemainingOwnersSkipRepair,
     /// Owners that have deleted the key keep replying to coordinators with an outdated step.
-    EmptiedAnswer,
+    RespondsAfterDeletion,
 }

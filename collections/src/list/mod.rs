@@ -2,209 +2,214 @@
 
 use std::ops::Range;
 
-use gyre_storage::{Element, Kind, Place};
+use gyre_storage::{Element, ElementId, ElementKind};
 
-use crate::words::{at_least, integer, is, magnitude, negatable};
-use crate::{Answer, Command, Draft, End, Refusal, words};
+use crate::args::{at_least, integer, is, magnitude, negatable};
+use crate::{CollectionError, CollectionReply, End, KeyWriteSet, SingleKeyCommand, args};
 
-pub(crate) const COMMANDS: &[Command] = &[
-    Command { name: "lpush", run: lpush },
-    Command { name: "rpush", run: rpush },
-    Command { name: "lpushx", run: lpushx },
-    Command { name: "rpushx", run: rpushx },
-    Command { name: "lpop", run: lpop },
-    Command { name: "rpop", run: rpop },
-    Command { name: "llen", run: llen },
-    Command { name: "lindex", run: lindex },
-    Command { name: "lrange", run: lrange },
-    Command { name: "lset", run: lset },
-    Command { name: "linsert", run: linsert },
-    Command { name: "lrem", run: lrem },
-    Command { name: "ltrim", run: ltrim },
-    Command { name: "lpos", run: lpos },
+pub(crate) const COMMANDS: &[SingleKeyCommand] = &[
+    SingleKeyCommand { name: "lpush", run: lpush },
+    SingleKeyCommand { name: "rpush", run: rpush },
+    SingleKeyCommand { name: "lpushx", run: lpushx },
+    SingleKeyCommand { name: "rpushx", run: rpushx },
+    SingleKeyCommand { name: "lpop", run: lpop },
+    SingleKeyCommand { name: "rpop", run: rpop },
+    SingleKeyCommand { name: "llen", run: llen },
+    SingleKeyCommand { name: "lindex", run: lindex },
+    SingleKeyCommand { name: "lrange", run: lrange },
+    SingleKeyCommand { name: "lset", run: lset },
+    SingleKeyCommand { name: "linsert", run: linsert },
+    SingleKeyCommand { name: "lrem", run: lrem },
+    SingleKeyCommand { name: "ltrim", run: ltrim },
+    SingleKeyCommand { name: "lpos", run: lpos },
 ];
 
-const KIND: Kind = Kind::List;
+const KIND: ElementKind = ElementKind::List;
 
 impl End {
     /// Parses `LEFT` or `RIGHT`.
-    pub fn parse(word: &[u8]) -> Result<End, Refusal> {
-        match word {
-            _ if is(word, "left") => Ok(End::Left),
-            _ if is(word, "right") => Ok(End::Right),
-            _ => Err(Refusal::SYNTAX),
+    pub fn parse(arg: &[u8]) -> Result<End, CollectionError> {
+        match arg {
+            _ if is(arg, "left") => Ok(End::Left),
+            _ if is(arg, "right") => Ok(End::Right),
+            _ => Err(CollectionError::SYNTAX),
         }
     }
 }
 
 /// `LPUSH key element …`: returns the new length.
-fn lpush(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    push(key, words, End::Left)
+fn lpush(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, args, End::Left)
 }
 
 /// `RPUSH key element …`: returns the new length.
-fn rpush(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    push(key, words, End::Right)
+fn rpush(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, args, End::Right)
 }
 
 /// `LPUSHX key element …`: `LPUSH`, but only if the list exists.
-fn lpushx(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    push(key, if key.len(KIND) == 0 { &[] } else { words }, End::Left)
+fn lpushx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Left)
 }
 
 /// `RPUSHX key element …`: `RPUSH`, but only if the list exists.
-fn rpushx(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    push(key, if key.len(KIND) == 0 { &[] } else { words }, End::Right)
+fn rpushx(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    push(key, if key.len(KIND) == 0 { &[] } else { args }, End::Right)
 }
 
-fn push(key: &mut Draft, elements: &[&[u8]], end: End) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
+fn push(key: &mut KeyWriteSet, elements: &[&[u8]], end: End) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
     elements.iter().for_each(|element| key.push(end, element));
-    Ok(Answer::count(key.len(KIND)))
+    Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `LPOP key [count]`: returns the removed elements.
-fn lpop(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    pop(key, words, End::Left, "ERR wrong number of arguments for 'lpop' command")
+fn lpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    pop(key, args, End::Left, "ERR wrong number of arguments for 'lpop' command")
 }
 
 /// `RPOP key [count]`: returns the removed elements, last first.
-fn rpop(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    pop(key, words, End::Right, "ERR wrong number of arguments for 'rpop' command")
+fn rpop(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    pop(key, args, End::Right, "ERR wrong number of arguments for 'rpop' command")
 }
 
-fn pop(key: &mut Draft, words: &[&[u8]], end: End, too_many: &'static str) -> Result<Answer, Refusal> {
-    let count = match words {
+fn pop(
+    key: &mut KeyWriteSet,
+    args: &[&[u8]],
+    end: End,
+    arity_error: &'static str,
+) -> Result<CollectionReply, CollectionError> {
+    let count = match args {
         [] => None,
-        [count] => Some(words::count(count)?),
-        _ => return Err(Refusal::text(too_many)),
+        [count] => Some(args::count(count)?),
+        _ => return Err(CollectionError::text(arity_error)),
     };
-    key.require(KIND)?;
+    key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Ok(if count.is_some() { Answer::NilArray } else { Answer::Nil });
+        return Ok(if count.is_some() { CollectionReply::NilArray } else { CollectionReply::Nil });
     }
     let popped = key.pop(KIND, end, count.unwrap_or(1));
-    let mut values = popped.iter().map(|element| Answer::bytes(element.value()));
+    let mut values = popped.iter().map(|element| CollectionReply::bytes(element.value()));
     Ok(match count {
-        Some(_) => Answer::Array(values.collect()),
-        None => values.next().unwrap_or(Answer::Nil),
+        Some(_) => CollectionReply::Array(values.collect()),
+        None => values.next().unwrap_or(CollectionReply::Nil),
     })
 }
 
 /// `LLEN key`.
-fn llen(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
-    Ok(Answer::count(key.len(KIND)))
+fn llen(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
+    Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `LINDEX key index`.
-fn lindex(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
+fn lindex(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Ok(Answer::Nil);
+        return Ok(CollectionReply::Nil);
     }
-    let &[index] = words else { return Err(Refusal::SYNTAX) };
-    let rank = words::rank(integer(index)?, key.len(KIND));
+    let &[index] = args else { return Err(CollectionError::SYNTAX) };
+    let rank = args::rank(integer(index)?, key.len(KIND));
     let element = rank.and_then(|rank| key.iter(KIND, rank).next());
-    Ok(element.map_or(Answer::Nil, |element| Answer::bytes(element.value())))
+    Ok(element.map_or(CollectionReply::Nil, |element| CollectionReply::bytes(element.value())))
 }
 
 /// `LRANGE key start stop`.
-fn lrange(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let range = range(key, words)?;
+fn lrange(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let range = range(key, args)?;
     let elements = key.iter(KIND, range.start).take(range.len());
-    Ok(Answer::Array(elements.map(|element| Answer::bytes(element.value())).collect()))
+    Ok(CollectionReply::Array(elements.map(|element| CollectionReply::bytes(element.value())).collect()))
 }
 
 /// `LTRIM key start stop`: keeps the elements that `LRANGE` would return.
-fn ltrim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let range = range(key, words)?;
+fn ltrim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let range = range(key, args)?;
     let (left, right) = (key.iter(KIND, 0).take(range.start), key.iter(KIND, range.end));
-    let places: Vec<Place> = left.chain(right).map(|element| element.place).collect();
-    key.remove_all(places);
-    Ok(Answer::Ok)
+    let ids: Vec<ElementId> = left.chain(right).map(|element| element.id).collect();
+    key.remove_all(ids);
+    Ok(CollectionReply::Ok)
 }
 
 /// `LSET key index element`.
-fn lset(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    key.require(KIND)?;
+fn lset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    key.check_kind(KIND)?;
     if key.len(KIND) == 0 {
-        return Err(Refusal::text("ERR no such key"));
+        return Err(CollectionError::text("ERR no such key"));
     }
-    let &[index, element] = words else { return Err(Refusal::SYNTAX) };
-    let rank = words::rank(integer(index)?, key.len(KIND));
+    let &[index, element] = args else { return Err(CollectionError::SYNTAX) };
+    let rank = args::rank(integer(index)?, key.len(KIND));
     if rank.is_some_and(|rank| key.set(rank, element)) {
-        Ok(Answer::Ok)
+        Ok(CollectionReply::Ok)
     } else {
-        Err(Refusal::text("ERR index out of range"))
+        Err(CollectionError::text("ERR index out of range"))
     }
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, or -1 if the pivot is not found.
-fn linsert(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[side, pivot, element] = words else { return Err(Refusal::SYNTAX) };
+fn linsert(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[side, pivot, element] = args else { return Err(CollectionError::SYNTAX) };
     let is_after = is(side, "after");
     if !is_after && !is(side, "before") {
-        return Err(Refusal::SYNTAX);
+        return Err(CollectionError::SYNTAX);
     }
-    key.require(KIND)?;
+    key.check_kind(KIND)?;
     let rank = key.iter(KIND, 0).position(|other| other.value() == pivot);
     let Some(rank) = rank else {
-        return Ok(Answer::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
+        return Ok(CollectionReply::Integer(if key.len(KIND) == 0 { 0 } else { -1 }));
     };
     key.insert(rank + usize::from(is_after), element);
-    Ok(Answer::count(key.len(KIND)))
+    Ok(CollectionReply::count(key.len(KIND)))
 }
 
 /// `LREM key count element`: removes the first `count` matches, the last ones if `count` is negative, or all
 /// if it is 0. Returns the number removed.
-fn lrem(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[count, element] = words else { return Err(Refusal::SYNTAX) };
+fn lrem(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[count, element] = args else { return Err(CollectionError::SYNTAX) };
     let count = integer(count)?;
-    key.require(KIND)?;
-    let (end, most) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
-    let most = if most == 0 { usize::MAX } else { most };
-    let alike = ranked(key, end).filter(|(_, other)| other.value() == element).take(most);
-    let places: Vec<Place> = alike.map(|(_, other)| other.place).collect();
-    let removed = places.len();
-    key.remove_all(places);
-    Ok(Answer::count(removed))
+    key.check_kind(KIND)?;
+    let (end, limit) = (if count < 0 { End::Right } else { End::Left }, magnitude(count));
+    let limit = if limit == 0 { usize::MAX } else { limit };
+    let matching = enumerate_from(key, end).filter(|(_, other)| other.value() == element).take(limit);
+    let ids: Vec<ElementId> = matching.map(|(_, other)| other.id).collect();
+    let removed = ids.len();
+    key.remove_all(ids);
+    Ok(CollectionReply::count(removed))
 }
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: returns the indexes of the matches.
-fn lpos(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let Some((element, options)) = words.split_first() else { return Err(Refusal::SYNTAX) };
-    let (mut first, mut count, mut compared) = (1, None, 0);
+fn lpos(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let Some((element, options)) = args.split_first() else { return Err(CollectionError::SYNTAX) };
+    let (mut start_rank, mut count, mut max_len) = (1, None, 0);
     for option in options.chunks(2) {
         match option {
-            [name, value] if is(name, "rank") => first = match_rank(value)?,
+            [name, value] if is(name, "rank") => start_rank = match_rank(value)?,
             [name, value] if is(name, "count") => {
                 count = Some(at_least(0, value, "ERR COUNT can't be negative")?);
             }
             [name, value] if is(name, "maxlen") => {
-                compared = at_least(0, value, "ERR MAXLEN can't be negative")?;
+                max_len = at_least(0, value, "ERR MAXLEN can't be negative")?;
             }
-            _ => return Err(Refusal::SYNTAX),
+            _ => return Err(CollectionError::SYNTAX),
         }
     }
-    key.require(KIND)?;
-    let compared = if compared == 0 { usize::MAX } else { compared };
-    let found = ranked(key, if first < 0 { End::Right } else { End::Left })
-        .take(compared)
+    key.check_kind(KIND)?;
+    let max_len = if max_len == 0 { usize::MAX } else { max_len };
+    let found = enumerate_from(key, if start_rank < 0 { End::Right } else { End::Left })
+        .take(max_len)
         .filter(|(_, other)| other.value() == *element)
-        .skip(magnitude(first) - 1);
-    let mut ranks = found.map(|(rank, _)| Answer::count(rank));
+        .skip(magnitude(start_rank) - 1);
+    let mut ranks = found.map(|(rank, _)| CollectionReply::count(rank));
     Ok(match count {
-        None => ranks.next().unwrap_or(Answer::Nil),
-        Some(0) => Answer::Array(ranks.collect()),
-        Some(count) => Answer::Array(ranks.take(count).collect()),
+        None => ranks.next().unwrap_or(CollectionReply::Nil),
+        Some(0) => CollectionReply::Array(ranks.collect()),
+        Some(count) => CollectionReply::Array(ranks.take(count).collect()),
     })
 }
 
 /// Parses the `RANK` of `LPOS`: the first match to return, counted from 1 at the head or from -1 at the tail.
-fn match_rank(word: &[u8]) -> Result<i64, Refusal> {
-    match negatable(word)? {
-        0 => Err(Refusal::text(
+fn match_rank(arg: &[u8]) -> Result<i64, CollectionError> {
+    match negatable(arg)? {
+        0 => Err(CollectionError::text(
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start \
              from the end of the list",
         )),
@@ -213,15 +218,15 @@ fn match_rank(word: &[u8]) -> Result<i64, Refusal> {
 }
 
 /// The indexes from `start` to `stop`, inclusive.
-fn range(key: &Draft, words: &[&[u8]]) -> Result<Range<usize>, Refusal> {
-    let &[start, stop] = words else { return Err(Refusal::SYNTAX) };
+fn range(key: &KeyWriteSet, args: &[&[u8]]) -> Result<Range<usize>, CollectionError> {
+    let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
     let (start, stop) = (integer(start)?, integer(stop)?);
-    key.require(KIND)?;
-    Ok(words::ranks(start, stop, key.len(KIND)))
+    key.check_kind(KIND)?;
+    Ok(args::ranks(start, stop, key.len(KIND)))
 }
 
 /// All elements with their indexes, starting at `end`.
-fn ranked(key: &Draft, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
+fn enumerate_from(key: &KeyWriteSet, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> + '_> {
     match end {
         End::Left => Box::new(key.iter(KIND, 0).enumerate()),
         End::Right => Box::new((0..key.len(KIND)).rev().zip(key.iter_back(KIND))),
@@ -230,10 +235,10 @@ fn ranked(key: &Draft, end: End) -> Box<dyn Iterator<Item = (usize, &Element)> +
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::Keys;
+    use crate::testing::Keyspace;
 
     #[test]
-    fn answers_are_those_of_redis() {
+    fn replies_match_redis() {
         let lines = "
             lpushx l a                = 0
             lset l 0 a                = ERR no such key
@@ -263,6 +268,6 @@ mod tests {
             rpop l 9                  = no array
             hset l a b                = 1
             llen l                    = WRONGTYPE Operation against a key holding the wrong kind of value";
-        Keys::default().check(lines);
+        Keyspace::default().check(lines);
     }
 }

@@ -2,71 +2,71 @@
 //! with its length (varint). Its name is the rank of the primary that added it, or empty for rank 0;
 //! [`super::state::Group::cursors`] depends on that rank.
 
-use gyre_storage::{Element, Kind, Place, varint};
+use gyre_storage::{Element, ElementId, ElementKind, varint};
 
 use super::id::Id;
-use crate::{Answer, Draft};
+use crate::{CollectionReply, KeyWriteSet};
 
-pub(super) fn place(id: Id) -> Place {
-    Place { kind: Kind::Entry, at: id.0 }
+pub(super) fn element_id(id: Id) -> ElementId {
+    ElementId { kind: ElementKind::StreamEntry, raw: id.0 }
 }
 
 pub(super) fn id_of(entry: &Element) -> Id {
-    Id(entry.place.at)
+    Id(entry.id.raw)
 }
 
 /// The rank of the primary that added the entry.
-pub(super) fn writer(entry: &Element) -> u8 {
+pub(super) fn writer_rank(entry: &Element) -> u8 {
     entry.name().first().copied().unwrap_or(0)
 }
 
 /// Stores an entry with these fields and values.
-pub(super) fn add(key: &mut Draft, id: Id, words: &[&[u8]]) {
-    let mut value = Vec::with_capacity(words.iter().map(|word| word.len() + 2).sum());
-    for word in words {
-        varint::put(&mut value, word.len() as u64);
-        value.extend_from_slice(word);
+pub(super) fn add(key: &mut KeyWriteSet, id: Id, fields_and_values: &[&[u8]]) {
+    let mut value = Vec::with_capacity(fields_and_values.iter().map(|item| item.len() + 2).sum());
+    for item in fields_and_values {
+        varint::put(&mut value, item.len() as u64);
+        value.extend_from_slice(item);
     }
-    let rank = key.rank();
-    key.put_at(place(id), if rank == 0 { &[] } else { std::slice::from_ref(&rank) }, &value);
+    let rank = key.primary_rank();
+    key.put_by_id(element_id(id), if rank == 0 { &[] } else { std::slice::from_ref(&rank) }, &value);
 }
 
 /// The entry's fields and values, alternating.
-pub(super) fn words(entry: &Element) -> impl Iterator<Item = &[u8]> {
+pub(super) fn fields_and_values(entry: &Element) -> impl Iterator<Item = &[u8]> {
     let mut rest = entry.value();
     std::iter::from_fn(move || {
         let (length, after) = varint::take(rest)?;
-        let (word, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
+        let (item, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
         rest = after;
-        Some(word)
+        Some(item)
     })
 }
 
 /// The entry's fields and values, as a reply.
-pub(super) fn fields(entry: &Element) -> Answer {
-    Answer::Array(words(entry).map(Answer::bytes).collect())
+pub(super) fn fields_reply(entry: &Element) -> CollectionReply {
+    CollectionReply::Array(fields_and_values(entry).map(CollectionReply::bytes).collect())
 }
 
 /// The entry's ID with its fields and values, as a reply.
-pub(super) fn told(entry: &Element) -> Answer {
-    Answer::Array(vec![Answer::Bytes(id_of(entry).text()), fields(entry)])
+pub(super) fn to_reply(entry: &Element) -> CollectionReply {
+    CollectionReply::Array(vec![CollectionReply::Bytes(id_of(entry).text()), fields_reply(entry)])
 }
 
 /// The number of entries before `id`.
-pub(super) fn rank_of(key: &Draft, id: Id) -> usize {
-    key.rank_of(place(id))
+pub(super) fn count_before(key: &KeyWriteSet, id: Id) -> usize {
+    key.rank_of(element_id(id))
 }
 
 /// The number of entries up to and including `id`.
-pub(super) fn rank_behind(key: &Draft, id: Id) -> usize {
-    id.next().map_or(key.len(Kind::Entry), |next| rank_of(key, next))
+pub(super) fn count_through(key: &KeyWriteSet, id: Id) -> usize {
+    id.next().map_or(key.len(ElementKind::StreamEntry), |next| count_before(key, next))
 }
 
-pub(super) fn first(key: &Draft) -> Option<Id> {
-    key.iter(Kind::Entry, 0).next().map(id_of)
+pub(super) fn first(key: &KeyWriteSet) -> Option<Id> {
+    key.iter(ElementKind::StreamEntry, 0).next().map(id_of)
 }
 
-pub(super) fn last(key: &Draft) -> Option<Id> {
-    let last = key.len(Kind::Entry).checked_sub(1)?;
-    key.iter(Kind::Entry, last).next().map(id_of)
+pub(super) fn last(key: &KeyWriteSet) -> Option<Id> {
+    let last = key.len(ElementKind::StreamEntry).checked_sub(1)?;
+    key.iter(ElementKind::StreamEntry, last).next().map(id_of)
 }

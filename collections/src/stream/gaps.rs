@@ -6,36 +6,38 @@
 //! start. The first `XADD` of each actor therefore records the range that it skips, and consumer groups
 //! search those ranges.
 
-use gyre_storage::{Element, Kind, varint};
+use gyre_storage::{Element, ElementKind, varint};
 
-use super::entry::{id_of, rank_behind, writer};
+use super::entry::{count_through, id_of, writer_rank};
 use super::id::Id;
-use super::state::{Reader, gaps_place, put_id};
-use crate::Draft;
+use super::state::{Reader, gaps_element_id, put_id};
+use crate::KeyWriteSet;
 
 /// Number of most recent gaps kept per primary rank.
 const GAPS_MAX: usize = 16;
 /// A late entry closely follows the last entry of its rank, so only this many entries of a gap are searched.
-const SEARCHED_MAX: usize = 16;
+const SEARCHED_ENTRIES_MAX: usize = 16;
 
 /// The gaps of `rank`, with exclusive bounds. In the stored value they follow the actor that added the rank's
 /// last entry.
-fn gaps(key: &Draft, rank: u8) -> Vec<(Id, Id)> {
-    let mut from = Reader(key.at(gaps_place(rank)).map_or(&[], Element::value));
-    from.number();
-    std::iter::from_fn(|| (!from.0.is_empty()).then(|| (from.id(), from.id()))).collect()
+fn gaps(key: &KeyWriteSet, rank: u8) -> Vec<(Id, Id)> {
+    let mut reader = Reader(key.get_by_id(gaps_element_id(rank)).map_or(&[], Element::value));
+    reader.number();
+    std::iter::from_fn(|| (!reader.0.is_empty()).then(|| (reader.id(), reader.id()))).collect()
 }
 
 /// Records a gap if the actor has changed. Called before adding the entry `id`; `last` is the last ID of its
 /// rank.
-pub(super) fn note_entry(key: &mut Draft, last: Id, id: Id) {
-    let (rank, place) = (key.rank(), gaps_place(key.rank()));
-    if key.at(place).is_some_and(|element| Reader(element.value()).number() == key.actor()) {
+pub(super) fn record_gap(key: &mut KeyWriteSet, last: Id, id: Id) {
+    let (rank, element_id) = (key.primary_rank(), gaps_element_id(key.primary_rank()));
+    if key.get_by_id(element_id).is_some_and(|element| Reader(element.value()).number() == key.actor()) {
         return;
     }
     let mut ranges = gaps(key, rank);
     // An entry that is already present is not late.
-    let present = key.iter(Kind::Entry, rank_behind(key, last)).filter(|entry| writer(entry) == rank);
+    let present = key
+        .iter(ElementKind::StreamEntry, count_through(key, last))
+        .filter(|entry| writer_rank(entry) == rank);
     ranges.push((present.last().map_or(last, id_of), id));
     let mut value = Vec::new();
     varint::put(&mut value, key.actor());
@@ -43,22 +45,23 @@ pub(super) fn note_entry(key: &mut Draft, last: Id, id: Id) {
         put_id(&mut value, after);
         put_id(&mut value, before);
     }
-    key.put_at(place, b"", &value);
+    key.put_by_id(element_id, b"", &value);
 }
 
 /// Removes the gaps of `rank`, because its IDs may be reused.
-pub(super) fn clear(key: &mut Draft, rank: u8) {
-    key.remove_at(gaps_place(rank));
+pub(super) fn clear(key: &mut KeyWriteSet, rank: u8) {
+    key.remove_by_id(gaps_element_id(rank));
 }
 
 /// The IDs of the entries that have appeared in the gaps of `ranks`, in ascending order.
-pub(super) fn late_entries(key: &Draft, ranks: impl Iterator<Item = u8>) -> Vec<Id> {
+pub(super) fn late_entries(key: &KeyWriteSet, ranks: impl Iterator<Item = u8>) -> Vec<Id> {
     let mut late = Vec::new();
     for rank in ranks {
         for (after, before) in gaps(key, rank) {
-            let entries = key.iter(Kind::Entry, rank_behind(key, after)).take(SEARCHED_MAX);
+            let entries =
+                key.iter(ElementKind::StreamEntry, count_through(key, after)).take(SEARCHED_ENTRIES_MAX);
             let within = entries.take_while(|entry| id_of(entry) < before);
-            late.extend(within.filter(|entry| writer(entry) == rank).map(id_of));
+            late.extend(within.filter(|entry| writer_rank(entry) == rank).map(id_of));
         }
     }
     late.sort_unstable();

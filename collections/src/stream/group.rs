@@ -1,13 +1,13 @@
 //! `XGROUP` subcommands. The first argument is the key's name.
 
+use super::display_name;
 use super::id::Id;
-use super::shown;
-use super::state::{Consumer, Group, Head, require};
+use super::state::{Consumer, Group, Head, check_stream};
+use crate::args::{integer, is};
 use crate::limits::check_stream_name;
-use crate::words::{integer, is};
-use crate::{Answer, Draft, Refusal};
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
-const NO_KEY: Refusal = Refusal::text(
+const NO_KEY: CollectionError = CollectionError::text(
     "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option to create an \
      empty stream automatically.",
 );
@@ -16,93 +16,98 @@ const NO_KEY: Refusal = Refusal::text(
 #[derive(Default)]
 struct Options {
     may_create: bool,
-    read: Option<u64>,
+    entries_read: Option<u64>,
 }
 
 impl Options {
-    fn parse(words: &[&[u8]], is_new: bool) -> Result<Options, Refusal> {
-        let (mut options, mut rest) = (Options::default(), words);
+    fn parse(args: &[&[u8]], is_create: bool) -> Result<Options, CollectionError> {
+        let (mut options, mut rest) = (Options::default(), args);
         loop {
             rest = match rest {
                 [] => return Ok(options),
-                [name, rest @ ..] if is_new && is(name, "mkstream") => {
+                [name, rest @ ..] if is_create && is(name, "mkstream") => {
                     options.may_create = true;
                     rest
                 }
                 [name, count, rest @ ..] if is(name, "entriesread") => {
                     let count = integer(count)?;
                     if count < -1 {
-                        return Err(Refusal::text("ERR value for ENTRIESREAD must be positive or -1"));
+                        return Err(CollectionError::text(
+                            "ERR value for ENTRIESREAD must be positive or -1",
+                        ));
                     }
-                    options.read = u64::try_from(count).ok();
+                    options.entries_read = u64::try_from(count).ok();
                     rest
                 }
-                _ => return Err(Refusal::OPTIONS),
+                _ => return Err(CollectionError::INVALID_OPTIONS),
             };
         }
     }
 }
 
 /// `XGROUP CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`.
-pub(super) fn create(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let [_, name, start, options @ ..] = words else { return Err(Refusal::OPTIONS) };
+pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [_, name, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     check_stream_name(name)?;
     let (count, options) = (options.len(), Options::parse(options, true)?);
-    let is_there = require(key)?;
-    if !is_there && !options.may_create {
+    let exists = check_stream(key)?;
+    if !exists && !options.may_create {
         return Err(NO_KEY);
     }
     if count > 3 {
-        return Err(Refusal::OPTIONS);
+        return Err(CollectionError::INVALID_OPTIONS);
     }
-    let start = if *start == b"$" { Head::of(key).last } else { Id::parse(start, 0)? };
+    let start = if *start == b"$" { Head::aggregate(key).last } else { Id::parse(start, 0)? };
     if Group::find(key, name).is_some() {
-        return Err(Refusal::text("BUSYGROUP Consumer Group name already exists"));
+        return Err(CollectionError::text("BUSYGROUP Consumer Group name already exists"));
     }
-    if !is_there {
-        Head::change(key, key.rank(), |_| {});
+    if !exists {
+        Head::update(key, key.primary_rank(), |_| {});
     }
     let mut group = Group::new(name);
     // Remove leftovers: the other side of a partition may have delivered entries while the group was
     // destroyed here.
     group.remove(key);
-    group.begin_at(key, start);
-    group.read = options.read;
+    group.set_start(key, start);
+    group.entries_read = options.entries_read;
     group.write(key);
-    Ok(Answer::Ok)
+    Ok(CollectionReply::Ok)
 }
 
 /// `XGROUP SETID key group id|$ [ENTRIESREAD count]`.
-pub(super) fn set_id(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let [name, group, start, options @ ..] = words else { return Err(Refusal::OPTIONS) };
+pub(super) fn set_id(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [name, group, start, options @ ..] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     let (count, options) = (options.len(), Options::parse(options, false)?);
     let mut group = find(key, name, group)?;
     if count > 2 {
-        return Err(Refusal::OPTIONS);
+        return Err(CollectionError::INVALID_OPTIONS);
     }
-    let start = if *start == b"$" { Head::of(key).last } else { Id::parse_bound(start, 0)? };
-    group.begin_at(key, start);
-    group.read = options.read;
+    let start = if *start == b"$" { Head::aggregate(key).last } else { Id::parse_bound(start, 0)? };
+    group.set_start(key, start);
+    group.entries_read = options.entries_read;
     group.write(key);
-    Ok(Answer::Ok)
+    Ok(CollectionReply::Ok)
 }
 
 /// `XGROUP DESTROY key group`: returns whether the group existed.
-pub(super) fn destroy(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[_, group] = words else { return Err(Refusal::OPTIONS) };
-    if !require(key)? {
+pub(super) fn destroy(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[_, group] = args else { return Err(CollectionError::INVALID_OPTIONS) };
+    if !check_stream(key)? {
         return Err(NO_KEY);
     }
     let group = Group::find(key, group);
     if let Some(group) = &group {
         group.remove(key);
     }
-    Ok(Answer::flag(group.is_some()))
+    Ok(CollectionReply::flag(group.is_some()))
 }
 
 /// `XGROUP CREATECONSUMER key group consumer`: returns whether the consumer was created.
-pub(super) fn create_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[name, group, consumer] = words else { return Err(Refusal::OPTIONS) };
+pub(super) fn create_consumer(
+    key: &mut KeyWriteSet,
+    args: &[&[u8]],
+) -> Result<CollectionReply, CollectionError> {
+    let &[name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     let group = find(key, name, group)?;
     check_stream_name(consumer)?;
     let is_new = group.consumer(key, consumer).is_none();
@@ -110,35 +115,43 @@ pub(super) fn create_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer
         let consumer = Consumer { name: consumer.to_vec(), seen_ms: key.now().0, active_ms: None };
         group.write_consumer(key, &consumer);
     }
-    Ok(Answer::flag(is_new))
+    Ok(CollectionReply::flag(is_new))
 }
 
 /// `XGROUP DELCONSUMER key group consumer`: returns the consumer's number of pending entries.
-pub(super) fn delete_consumer(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[name, group, consumer] = words else { return Err(Refusal::OPTIONS) };
+pub(super) fn delete_consumer(
+    key: &mut KeyWriteSet,
+    args: &[&[u8]],
+) -> Result<CollectionReply, CollectionError> {
+    let &[name, group, consumer] = args else { return Err(CollectionError::INVALID_OPTIONS) };
     let group = find(key, name, group)?;
     if group.consumer(key, consumer).is_none() {
-        return Ok(Answer::Integer(0));
+        return Ok(CollectionReply::Integer(0));
     }
-    let own = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
-    let own: Vec<Id> = own.map(|pending| pending.id).collect();
-    for id in &own {
+    let owned = group.all_pending(key, Id::ZERO).filter(|pending| pending.consumer == consumer);
+    let owned: Vec<Id> = owned.map(|pending| pending.id).collect();
+    for id in &owned {
         group.acknowledge(key, *id);
     }
     group.remove_consumer(key, consumer);
-    Ok(Answer::count(own.len()))
+    Ok(CollectionReply::count(owned.len()))
 }
 
 /// Looks up a group. Fails if the stream or the group does not exist.
-fn find(key: &Draft, name: &[u8], group: &[u8]) -> Result<Group, Refusal> {
-    if !require(key)? {
+fn find(key: &KeyWriteSet, name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+    if !check_stream(key)? {
         return Err(NO_KEY);
     }
-    Group::find(key, group).ok_or_else(|| no_group(name, group))
+    Group::find(key, group).ok_or_else(|| no_group_error(name, group))
 }
 
-pub(super) fn no_group(name: &[u8], group: &[u8]) -> Refusal {
-    Refusal(
-        format!("NOGROUP No such consumer group '{}' for key name '{}'", shown(group), shown(name)).into(),
+pub(super) fn no_group_error(name: &[u8], group: &[u8]) -> CollectionError {
+    CollectionError(
+        format!(
+            "NOGROUP No such consumer group '{}' for key name '{}'",
+            display_name(group),
+            display_name(name)
+        )
+        .into(),
     )
 }

@@ -2,9 +2,10 @@
 
 use gyre_storage::{RANK_SHIFT, UnixMillis};
 
-use crate::Refusal;
+use crate::CollectionError;
 
-const INVALID: Refusal = Refusal::text("ERR Invalid stream ID specified as stream command argument");
+const INVALID: CollectionError =
+    CollectionError::text("ERR Invalid stream ID specified as stream command argument");
 
 /// The ID of a stream entry. IDs are ordered numerically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,13 +36,13 @@ impl Id {
     /// Each primary rank owns four billion sequence numbers per millisecond, so two primaries on different
     /// sides of a partition never generate the same ID. If `last` is beyond the rank's sequence numbers, the
     /// ID moves to the next millisecond.
-    pub(super) fn after(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
+    pub(super) fn generate(last: Id, now: UnixMillis, rank: u8) -> Option<Id> {
         let (ms, sequence) = last.parts();
-        let first = first_of(rank);
+        let first = first_sequence(rank);
         if now.0 > ms {
             return Some(Id::new(now.0, first));
         }
-        let next = sequence.checked_add(1).filter(|next| *next < first_of(rank + 1) || ms == u64::MAX);
+        let next = sequence.checked_add(1).filter(|next| *next < first_sequence(rank + 1) || ms == u64::MAX);
         match next {
             Some(next) => Some(Id::new(ms, next.max(first))),
             None => ms.checked_add(1).map(|ms| Id::new(ms, first)),
@@ -49,55 +50,55 @@ impl Id {
     }
 
     /// Generates an ID greater than `last` with the time `ms`; `None` if there is none.
-    pub(super) fn after_in(last: Id, ms: u64, rank: u8) -> Option<Id> {
+    pub(super) fn generate_in_ms(last: Id, ms: u64, rank: u8) -> Option<Id> {
         let (last_ms, sequence) = last.parts();
-        let first = first_of(rank);
+        let first = first_sequence(rank);
         let next = if last_ms == ms { sequence.checked_add(1)?.max(first) } else { first };
         Some(Id::new(ms, next)).filter(|id| *id > last)
     }
 
     /// Parses `ms-sequence`, or `ms` alone, in which case the sequence number is `default_sequence`.
-    pub(super) fn parse(word: &[u8], missing: u64) -> Result<Id, Refusal> {
-        let (ms, sequence) = split(word);
-        let sequence = sequence.map_or(Some(missing), number);
+    pub(super) fn parse(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
+        let (ms, sequence) = split(arg);
+        let sequence = sequence.map_or(Some(default_sequence), number);
         number(ms).zip(sequence).map(|(ms, sequence)| Id::new(ms, sequence)).ok_or(INVALID)
     }
 
     /// Like [`Id::parse`], but also accepts `ms-*`, which gives only the time.
-    pub(super) fn parse_open(word: &[u8]) -> Result<Wanted, Refusal> {
-        match split(word) {
-            (ms, Some(b"*")) => number(ms).map(Wanted::In).ok_or(INVALID),
-            _ => Id::parse(word, 0).map(Wanted::Exactly),
+    pub(super) fn parse_requested(arg: &[u8]) -> Result<RequestedId, CollectionError> {
+        match split(arg) {
+            (ms, Some(b"*")) => number(ms).map(RequestedId::AutoSequence).ok_or(INVALID),
+            _ => Id::parse(arg, 0).map(RequestedId::Explicit),
         }
     }
 
     /// Like [`Id::parse`], but also accepts `-` and `+` for the minimum and the maximum.
-    pub(super) fn parse_bound(word: &[u8], missing: u64) -> Result<Id, Refusal> {
-        match word {
+    pub(super) fn parse_bound(arg: &[u8], default_sequence: u64) -> Result<Id, CollectionError> {
+        match arg {
             b"-" => Ok(Id::ZERO),
             b"+" => Ok(Id::MAX),
-            _ => Id::parse(word, missing),
+            _ => Id::parse(arg, default_sequence),
         }
     }
 
     /// Parses the start of a range. A leading `(` makes it exclusive.
-    pub(super) fn parse_start(word: &[u8]) -> Result<Id, Refusal> {
-        match exclusive(word) {
-            Some(word) => {
-                Id::parse(word, 0)?.next().ok_or(Refusal::text("ERR invalid start ID for the interval"))
-            }
-            None => Id::parse_bound(word, 0),
+    pub(super) fn parse_start(arg: &[u8]) -> Result<Id, CollectionError> {
+        match exclusive(arg) {
+            Some(arg) => Id::parse(arg, 0)?
+                .next()
+                .ok_or(CollectionError::text("ERR invalid start ID for the interval")),
+            None => Id::parse_bound(arg, 0),
         }
     }
 
     /// Parses the end of a range, like [`Id::parse_start`].
-    pub(super) fn parse_end(word: &[u8]) -> Result<Id, Refusal> {
-        match exclusive(word) {
-            Some(word) => {
-                let before = Id::parse(word, u64::MAX)?.0.checked_sub(1).map(Id);
-                before.ok_or(Refusal::text("ERR invalid end ID for the interval"))
+    pub(super) fn parse_end(arg: &[u8]) -> Result<Id, CollectionError> {
+        match exclusive(arg) {
+            Some(arg) => {
+                let before = Id::parse(arg, u64::MAX)?.0.checked_sub(1).map(Id);
+                before.ok_or(CollectionError::text("ERR invalid end ID for the interval"))
             }
-            None => Id::parse_bound(word, u64::MAX),
+            None => Id::parse_bound(arg, u64::MAX),
         }
     }
 
@@ -110,34 +111,34 @@ impl Id {
 
 /// The ID argument of `XADD`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum RequestedId {
     /// `*`
-    Any,
+    Auto,
     /// `ms-*`
-    In(u64),
-    Exactly(Id),
+    AutoSequence(u64),
+    Explicit(Id),
 }
 
 /// The first sequence number of a primary rank.
-fn first_of(rank: u8) -> u64 {
+fn first_sequence(rank: u8) -> u64 {
     u64::from(rank) << RANK_SHIFT
 }
 
-fn exclusive(word: &[u8]) -> Option<&[u8]> {
-    word.strip_prefix(b"(").filter(|rest| !rest.is_empty())
+fn exclusive(arg: &[u8]) -> Option<&[u8]> {
+    arg.strip_prefix(b"(").filter(|rest| !rest.is_empty())
 }
 
-fn split(word: &[u8]) -> (&[u8], Option<&[u8]>) {
-    match word.iter().position(|byte| *byte == b'-') {
-        Some(at) => (word.get(..at).unwrap_or_default(), word.get(at + 1..)),
-        None => (word, None),
+fn split(arg: &[u8]) -> (&[u8], Option<&[u8]>) {
+    match arg.iter().position(|byte| *byte == b'-') {
+        Some(at) => (arg.get(..at).unwrap_or_default(), arg.get(at + 1..)),
+        None => (arg, None),
     }
 }
 
 /// Parses an unsigned integer by Redis's rules.
-fn number(word: &[u8]) -> Option<u64> {
-    let is_plain = word == b"0" || !word.starts_with(b"0") && word.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(word).ok().filter(|_| is_plain)?.parse().ok()
+fn number(arg: &[u8]) -> Option<u64> {
+    let is_plain = arg == b"0" || !arg.starts_with(b"0") && arg.iter().all(u8::is_ascii_digit);
+    std::str::from_utf8(arg).ok().filter(|_| is_plain)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -147,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_in_redis() {
+    fn ids_are_parsed_as_in_redis() {
         for (text, id) in
             [("5", Some("5-0")), ("5-7", Some("5-7")), ("0-0", Some("0-0")), ("18446744073709551616", None)]
         {
@@ -160,7 +161,7 @@ mod tests {
         for text in ["", "-", "+", "1-", "-1", "1-2-3", "01-1", "a", "1-*", " 1", "+1"] {
             assert!(Id::parse(text.as_bytes(), 0).is_err(), "{text}");
         }
-        assert_eq!(Id::parse_open(b"7-*"), Ok(Wanted::In(7)));
+        assert_eq!(Id::parse_requested(b"7-*"), Ok(RequestedId::AutoSequence(7)));
         assert_eq!(
             [Id::parse_start(b"(1-1"), Id::parse_end(b"(1-1")],
             [Ok(Id::new(1, 2)), Ok(Id::new(1, 0))]
@@ -172,22 +173,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_rise_and_two_ranks_never_give_the_same(
+        fn ids_increase_and_never_collide_across_primary_ranks(
             start in (1u64..9, 0u64..3), steps in prop::collection::vec((0usize..2, 0u64..3), 1..99)
         ) {
             let start = Id::new(start.0, start.1 << RANK_SHIFT);
-            let (mut last, mut now, mut given) = ([start; 2], 1, Vec::new());
+            let (mut last, mut now, mut generated) = ([start; 2], 1, Vec::new());
             for (side, ms) in steps {
                 now += ms;
-                let id = Id::after(last[side], UnixMillis(now), [0, 2][side]).unwrap();
+                let id = Id::generate(last[side], UnixMillis(now), [0, 2][side]).unwrap();
                 prop_assert!(id > last[side]);
                 last[side] = id;
-                given.push(id);
+                generated.push(id);
             }
-            let count = given.len();
-            given.sort_unstable();
-            given.dedup();
-            prop_assert_eq!(given.len(), count);
+            let count = generated.len();
+            generated.sort_unstable();
+            generated.dedup();
+            prop_assert_eq!(generated.len(), count);
         }
     }
 }

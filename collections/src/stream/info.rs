@@ -2,207 +2,213 @@
 
 use std::collections::BTreeMap;
 
-use gyre_storage::Kind;
+use gyre_storage::ElementKind;
 
-use super::entry::{first, told as told_entry};
-use super::group::no_group;
+use super::entry::{first, to_reply};
+use super::group::no_group_error;
 use super::id::Id;
 use super::pending::number;
-use super::state::{Consumer, Group, Head, Pending, require};
+use super::state::{Consumer, Group, Head, Pending, check_stream};
 use super::{NO_SUCH_KEY, trim};
-use crate::words::{integer, is};
-use crate::{Answer, Draft, Refusal};
+use crate::args::{integer, is};
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// Default `COUNT` of `XINFO STREAM … FULL`.
-const TOLD: usize = 10;
+const FULL_COUNT_DEFAULT: usize = 10;
 
 /// The stream statistics behind `entries-read` and `lag`. As in Redis, those are known only if no entry in
 /// between was deleted.
-pub(super) struct Counts {
+pub(super) struct StreamStats {
     head: Head,
     length: u64,
     first: Id,
 }
 
-impl Counts {
-    pub(super) fn of(key: &Draft) -> Counts {
-        let length = key.len(Kind::Entry) as u64;
-        Counts { head: Head::of(key), length, first: first(key).unwrap_or_default() }
+impl StreamStats {
+    pub(super) fn of(key: &KeyWriteSet) -> StreamStats {
+        let length = key.len(ElementKind::StreamEntry) as u64;
+        StreamStats { head: Head::aggregate(key), length, first: first(key).unwrap_or_default() }
     }
 
     /// Whether an entry at or after `start` may have been deleted.
-    fn has_gaps(&self, start: Id) -> bool {
+    fn has_deletions_from(&self, start: Id) -> bool {
         let deleted = self.head.deleted;
         self.length > 0 && deleted != Id::ZERO && self.first <= deleted && start <= deleted
     }
 
     /// The number of entries ever added up to `id`, if it can be determined.
-    fn up_to(&self, id: Id) -> Option<u64> {
+    fn added_up_to(&self, id: Id) -> Option<u64> {
         let Head { last, deleted, added } = self.head;
         if added == 0 || id == last || self.length == 0 && id < last {
             return Some(added);
         }
-        let is_whole = deleted == Id::ZERO || deleted < self.first;
+        let has_no_deletions = deleted == Id::ZERO || deleted < self.first;
         match () {
-            () if id > last || !is_whole || id > self.first => None,
+            () if id > last || !has_no_deletions || id > self.first => None,
             () if id < self.first => Some(added.wrapping_sub(self.length)),
             () => Some(added.wrapping_sub(self.length).wrapping_add(1)),
         }
     }
 
     /// A group's `entries-read` after it reads `id`, given the previous value `entries_read`.
-    pub(super) fn read_after(&self, read: Option<u64>, id: Id) -> Option<u64> {
-        match read {
-            Some(read) if !self.has_gaps(id) => Some(read.saturating_add(1)),
-            read if self.head.added == 0 => read,
-            _ => self.up_to(id),
+    pub(super) fn entries_read_after(&self, entries_read: Option<u64>, id: Id) -> Option<u64> {
+        match entries_read {
+            Some(entries_read) if !self.has_deletions_from(id) => Some(entries_read.saturating_add(1)),
+            entries_read if self.head.added == 0 => entries_read,
+            _ => self.added_up_to(id),
         }
     }
 
-    fn lag(&self, group: &Group) -> Answer {
-        let read = match group.read {
+    fn lag(&self, group: &Group) -> CollectionReply {
+        let entries_read = match group.entries_read {
             _ if self.head.added == 0 => Some(0),
-            Some(read) if !self.has_gaps(group.last) => Some(read),
-            _ => self.up_to(group.last),
+            Some(entries_read) if !self.has_deletions_from(group.last) => Some(entries_read),
+            _ => self.added_up_to(group.last),
         };
-        let lag = read.map(|read| i64::from_ne_bytes(self.head.added.wrapping_sub(read).to_ne_bytes()));
-        lag.map_or(Answer::Nil, Answer::Integer)
+        let lag = entries_read
+            .map(|entries_read| i64::from_ne_bytes(self.head.added.wrapping_sub(entries_read).to_ne_bytes()));
+        lag.map_or(CollectionReply::Nil, CollectionReply::Integer)
     }
 }
 
-fn name(name: &str) -> Answer {
-    Answer::bytes(name.as_bytes())
+fn name(name: &str) -> CollectionReply {
+    CollectionReply::bytes(name.as_bytes())
 }
 
-fn id(id: Id) -> Answer {
-    Answer::Bytes(id.text())
+fn id(id: Id) -> CollectionReply {
+    CollectionReply::Bytes(id.text())
 }
 
-fn map<const N: usize>(pairs: [(&str, Answer); N]) -> Answer {
-    Answer::Map(pairs.into_iter().flat_map(|(key, value)| [name(key), value]).collect())
+fn map<const N: usize>(pairs: [(&str, CollectionReply); N]) -> CollectionReply {
+    CollectionReply::Map(pairs.into_iter().flat_map(|(key, value)| [name(key), value]).collect())
 }
 
 /// `XINFO STREAM key [FULL [COUNT count]]`.
-pub(super) fn stream(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let options = words.get(1..).unwrap_or_default();
-    if !require(key)? {
+pub(super) fn stream(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let options = args.get(1..).unwrap_or_default();
+    if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
     let full = match options {
         [] => None,
-        [full] if is(full, "full") => Some(TOLD),
+        [full] if is(full, "full") => Some(FULL_COUNT_DEFAULT),
         [full, option, count] if is(full, "full") && is(option, "count") => {
             Some(match usize::try_from(integer(count)?) {
                 Ok(0) => usize::MAX,
                 Ok(count) => count,
-                Err(_) => TOLD,
+                Err(_) => FULL_COUNT_DEFAULT,
             })
         }
-        _ => return Err(Refusal::OPTIONS),
+        _ => return Err(CollectionError::INVALID_OPTIONS),
     };
-    let (counts, groups) = (Counts::of(key), Group::all(key));
-    let nodes = trim::nodes(key);
-    let mut told = vec![
-        ("length", Answer::count(key.len(Kind::Entry))),
-        ("radix-tree-keys", Answer::count(nodes)),
-        ("radix-tree-nodes", Answer::count(nodes + 1)),
-        ("last-generated-id", id(counts.head.last)),
-        ("max-deleted-entry-id", id(counts.head.deleted)),
-        ("entries-added", number(counts.head.added)),
-        ("recorded-first-entry-id", id(counts.first)),
+    let (stats, groups) = (StreamStats::of(key), Group::all(key));
+    let nodes = trim::node_count(key);
+    let mut fields = vec![
+        ("length", CollectionReply::count(key.len(ElementKind::StreamEntry))),
+        ("radix-tree-keys", CollectionReply::count(nodes)),
+        ("radix-tree-nodes", CollectionReply::count(nodes + 1)),
+        ("last-generated-id", id(stats.head.last)),
+        ("max-deleted-entry-id", id(stats.head.deleted)),
+        ("entries-added", number(stats.head.added)),
+        ("recorded-first-entry-id", id(stats.first)),
     ];
     if let Some(count) = full {
-        let entries = key.iter(Kind::Entry, 0).take(count).map(told_entry);
-        told.push(("entries", Answer::Array(entries.collect())));
-        let groups = groups.iter().map(|group| in_full(key, group, &counts, count));
-        told.push(("groups", Answer::Array(groups.collect())));
+        let entries = key.iter(ElementKind::StreamEntry, 0).take(count).map(to_reply);
+        fields.push(("entries", CollectionReply::Array(entries.collect())));
+        let groups = groups.iter().map(|group| describe_group(key, group, &stats, count));
+        fields.push(("groups", CollectionReply::Array(groups.collect())));
     } else {
         let at = |rank: Option<usize>| {
-            rank.and_then(|rank| key.iter(Kind::Entry, rank).next()).map_or(Answer::Nil, told_entry)
+            rank.and_then(|rank| key.iter(ElementKind::StreamEntry, rank).next())
+                .map_or(CollectionReply::Nil, to_reply)
         };
-        told.push(("groups", Answer::count(groups.len())));
-        told.push(("first-entry", at(Some(0))));
-        told.push(("last-entry", at(key.len(Kind::Entry).checked_sub(1))));
+        fields.push(("groups", CollectionReply::count(groups.len())));
+        fields.push(("first-entry", at(Some(0))));
+        fields.push(("last-entry", at(key.len(ElementKind::StreamEntry).checked_sub(1))));
     }
-    Ok(Answer::Map(told.into_iter().flat_map(|(key, value)| [name(key), value]).collect()))
+    Ok(CollectionReply::Map(fields.into_iter().flat_map(|(key, value)| [name(key), value]).collect()))
 }
 
 /// Describes a group for `XINFO STREAM … FULL`, with up to `count` pending entries for the group and for each
 /// consumer.
-fn in_full(key: &Draft, group: &Group, counts: &Counts, count: usize) -> Answer {
+fn describe_group(key: &KeyWriteSet, group: &Group, stats: &StreamStats, count: usize) -> CollectionReply {
     let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
-    let shares = shares(&pending);
+    let by_consumer = by_consumer(&pending);
     let all = pending.iter().take(count).map(|pending| {
-        let consumer = Answer::bytes(&pending.consumer);
-        Answer::Array(vec![id(pending.id), consumer, number(pending.at_ms), number(pending.count)])
+        let consumer = CollectionReply::bytes(&pending.consumer);
+        CollectionReply::Array(vec![
+            id(pending.id),
+            consumer,
+            number(pending.delivered_ms),
+            number(pending.count),
+        ])
     });
     let consumers = group.consumers(key).into_iter().map(|consumer| {
-        let own = shares.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
-        let told = own
-            .iter()
-            .take(count)
-            .map(|pending| Answer::Array(vec![id(pending.id), number(pending.at_ms), number(pending.count)]));
+        let owned = by_consumer.get(&consumer.name[..]).map_or(&[][..], Vec::as_slice);
+        let owned_entries = owned.iter().take(count).map(|pending| {
+            CollectionReply::Array(vec![id(pending.id), number(pending.delivered_ms), number(pending.count)])
+        });
         map([
-            ("name", Answer::bytes(&consumer.name)),
+            ("name", CollectionReply::bytes(&consumer.name)),
             ("seen-time", number(consumer.seen_ms)),
-            ("active-time", consumer.active_ms.map_or(Answer::Integer(-1), number)),
-            ("pel-count", Answer::count(own.len())),
-            ("pending", Answer::Array(told.collect())),
+            ("active-time", consumer.active_ms.map_or(CollectionReply::Integer(-1), number)),
+            ("pel-count", CollectionReply::count(owned.len())),
+            ("pending", CollectionReply::Array(owned_entries.collect())),
         ])
     });
     map([
-        ("name", Answer::bytes(&group.name)),
+        ("name", CollectionReply::bytes(&group.name)),
         ("last-delivered-id", id(group.last)),
-        ("entries-read", group.read.map_or(Answer::Nil, number)),
-        ("lag", counts.lag(group)),
-        ("pel-count", Answer::count(pending.len())),
-        ("pending", Answer::Array(all.collect())),
-        ("consumers", Answer::Array(consumers.collect())),
+        ("entries-read", group.entries_read.map_or(CollectionReply::Nil, number)),
+        ("lag", stats.lag(group)),
+        ("pel-count", CollectionReply::count(pending.len())),
+        ("pending", CollectionReply::Array(all.collect())),
+        ("consumers", CollectionReply::Array(consumers.collect())),
     ])
 }
 
 /// Groups the pending entries by consumer.
-fn shares(pending: &[Pending]) -> BTreeMap<&[u8], Vec<&Pending>> {
-    let mut shares = BTreeMap::<&[u8], Vec<&Pending>>::new();
-    pending.iter().for_each(|pending| shares.entry(&pending.consumer).or_default().push(pending));
-    shares
+fn by_consumer(pending: &[Pending]) -> BTreeMap<&[u8], Vec<&Pending>> {
+    let mut by_consumer = BTreeMap::<&[u8], Vec<&Pending>>::new();
+    pending.iter().for_each(|pending| by_consumer.entry(&pending.consumer).or_default().push(pending));
+    by_consumer
 }
 
 /// `XINFO GROUPS key`.
-pub(super) fn groups(key: &mut Draft, _: &[&[u8]]) -> Result<Answer, Refusal> {
-    if !require(key)? {
+pub(super) fn groups(key: &mut KeyWriteSet, _: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
-    let counts = Counts::of(key);
+    let stats = StreamStats::of(key);
     let groups = Group::all(key).into_iter().map(|group| {
         map([
-            ("name", Answer::bytes(&group.name)),
-            ("consumers", Answer::count(group.consumers(key).len())),
-            ("pending", Answer::count(group.all_pending(key, Id::ZERO).count())),
+            ("name", CollectionReply::bytes(&group.name)),
+            ("consumers", CollectionReply::count(group.consumers(key).len())),
+            ("pending", CollectionReply::count(group.all_pending(key, Id::ZERO).count())),
             ("last-delivered-id", id(group.last)),
-            ("entries-read", group.read.map_or(Answer::Nil, number)),
-            ("lag", counts.lag(&group)),
+            ("entries-read", group.entries_read.map_or(CollectionReply::Nil, number)),
+            ("lag", stats.lag(&group)),
         ])
     });
-    Ok(Answer::Array(groups.collect()))
+    Ok(CollectionReply::Array(groups.collect()))
 }
 
 /// `XINFO CONSUMERS key group`.
-pub(super) fn consumers(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let &[name, group] = words else { return Err(Refusal::SYNTAX) };
-    if !require(key)? {
+pub(super) fn consumers(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let &[name, group] = args else { return Err(CollectionError::SYNTAX) };
+    if !check_stream(key)? {
         return Err(NO_SUCH_KEY);
     }
-    let group = Group::find(key, group).ok_or_else(|| no_group(name, group))?;
+    let group = Group::find(key, group).ok_or_else(|| no_group_error(name, group))?;
     let pending: Vec<Pending> = group.all_pending(key, Id::ZERO).collect();
-    let (shares, now) = (shares(&pending), key.now().0);
+    let (by_consumer, now) = (by_consumer(&pending), key.now().0);
     let consumers = group.consumers(key).into_iter().map(|Consumer { name, seen_ms, active_ms }| {
         map([
-            ("name", Answer::bytes(&name)),
-            ("pending", Answer::count(shares.get(&name[..]).map_or(0, Vec::len))),
+            ("name", CollectionReply::bytes(&name)),
+            ("pending", CollectionReply::count(by_consumer.get(&name[..]).map_or(0, Vec::len))),
             ("idle", number(now.saturating_sub(seen_ms))),
-            ("inactive", active_ms.map_or(Answer::Integer(-1), |ms| number(now.saturating_sub(ms)))),
+            ("inactive", active_ms.map_or(CollectionReply::Integer(-1), |ms| number(now.saturating_sub(ms)))),
         ])
     });
-    Ok(Answer::Array(consumers.collect()))
+    Ok(CollectionReply::Array(consumers.collect()))
 }

@@ -5,101 +5,112 @@ use std::collections::BTreeMap;
 
 use gyre_storage::{Element, parse_integer};
 
-use super::entry::{place, told, words as words_of};
+use super::display_name;
+use super::entry::{element_id, fields_and_values, to_reply};
 use super::id::Id;
-use super::shown;
-use super::state::{Consumer, Group, Pending, require};
+use super::state::{Consumer, Group, Pending, check_stream};
+use crate::args::{integer, is};
 use crate::limits::{check_pending, check_repetitions, check_stream_name, pending_entries_max};
-use crate::words::{integer, is};
-use crate::{Answer, Draft, Refusal};
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 /// `XAUTOCLAIM` examines up to this many pending entries for each one requested.
-const LOOKS: usize = 10;
+const ATTEMPTS_PER_ENTRY: usize = 10;
 
 /// `XACK key group id …`: returns the number of entries that were pending.
-pub(super) fn xack(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let [group, ids @ ..] = words else { return Err(Refusal::SYNTAX) };
-    require(key)?;
-    let Some(group) = Group::find(key, group) else { return Ok(Answer::Integer(0)) };
+pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [group, ids @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    check_stream(key)?;
+    let Some(group) = Group::find(key, group) else { return Ok(CollectionReply::Integer(0)) };
     let ids: Vec<Id> = ids.iter().map(|id| Id::parse(id, 0)).collect::<Result<_, _>>()?;
-    Ok(Answer::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
+    Ok(CollectionReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
 }
 
 /// Looks up `group`. `name` is the key's name, for the error message.
-fn find(key: &Draft, name: &[u8], group: &[u8]) -> Result<Group, Refusal> {
-    require(key)?;
+fn find(key: &KeyWriteSet, name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
+    check_stream(key)?;
     Group::find(key, group).ok_or_else(|| {
-        Refusal(format!("NOGROUP No such key '{}' or consumer group '{}'", shown(name), shown(group)).into())
+        CollectionError(
+            format!(
+                "NOGROUP No such key '{}' or consumer group '{}'",
+                display_name(name),
+                display_name(group)
+            )
+            .into(),
+        )
     })
 }
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`. The first argument is the key's
 /// name.
-pub(super) fn xpending(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let (name, group, range) = match words {
+pub(super) fn xpending(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let (name, group, range) = match args {
         [name, group, range @ ..] if matches!(range.len(), 0 | 3..=6) => (name, group, range),
-        _ => return Err(Refusal::SYNTAX),
+        _ => return Err(CollectionError::SYNTAX),
     };
     if range.is_empty() {
         return Ok(summary(key, &find(key, name, group)?));
     }
     let (idle, range) = match range {
-        [word, idle, range @ ..] if is(word, "idle") => {
+        [arg, idle, range @ ..] if is(arg, "idle") => {
             let idle = integer(idle)?;
-            (idle, if range.len() < 3 { return Err(Refusal::SYNTAX) } else { range })
+            (idle, if range.len() < 3 { return Err(CollectionError::SYNTAX) } else { range })
         }
         range => (0, range),
     };
-    let [start, end, count, consumer @ ..] = range else { return Err(Refusal::SYNTAX) };
+    let [start, end, count, consumer @ ..] = range else { return Err(CollectionError::SYNTAX) };
     let count = usize::try_from(integer(count)?).unwrap_or(0);
     let (start, end) = (Id::parse_start(start)?, Id::parse_end(end)?);
     let group = find(key, name, group)?;
-    let is_wanted = |pending: &Pending| {
+    let matches_filter = |pending: &Pending| {
         consumer.first().is_none_or(|consumer| pending.consumer == **consumer)
             && u64::try_from(idle).map_or(true, |idle| pending.idle_ms(key) >= idle)
     };
     let all = group.all_pending(key, start).take_while(|pending| pending.id <= end);
-    let told = all.filter(is_wanted).take(count).map(|pending| {
-        Answer::Array(vec![
-            Answer::Bytes(pending.id.text()),
-            Answer::bytes(&pending.consumer),
+    let entries = all.filter(matches_filter).take(count).map(|pending| {
+        CollectionReply::Array(vec![
+            CollectionReply::Bytes(pending.id.text()),
+            CollectionReply::bytes(&pending.consumer),
             number(pending.idle_ms(key)),
             number(pending.count),
         ])
     });
-    Ok(Answer::Array(told.collect()))
+    Ok(CollectionReply::Array(entries.collect()))
 }
 
 /// The summary form of `XPENDING`: the count, the lowest and highest ID, and the count per consumer.
-fn summary(key: &Draft, group: &Group) -> Answer {
-    let (mut count, mut ends, mut shares) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
+fn summary(key: &KeyWriteSet, group: &Group) -> CollectionReply {
+    let (mut count, mut id_range, mut by_consumer) = (0, None, BTreeMap::<Vec<u8>, usize>::new());
     for pending in group.all_pending(key, Id::ZERO) {
         count += 1;
-        ends = Some((ends.map_or(pending.id, |(first, _)| first), pending.id));
-        *shares.entry(pending.consumer).or_default() += 1;
+        id_range = Some((id_range.map_or(pending.id, |(first, _)| first), pending.id));
+        *by_consumer.entry(pending.consumer).or_default() += 1;
     }
-    let id = |id: Option<Id>| id.map_or(Answer::Nil, |id| Answer::Bytes(id.text()));
-    let shares = shares.into_iter().map(|(consumer, share)| {
-        Answer::Array(vec![Answer::Bytes(consumer), Answer::Bytes(share.to_string().into_bytes())])
+    let id = |id: Option<Id>| id.map_or(CollectionReply::Nil, |id| CollectionReply::Bytes(id.text()));
+    let by_consumer = by_consumer.into_iter().map(|(consumer, consumer_count)| {
+        CollectionReply::Array(vec![
+            CollectionReply::Bytes(consumer),
+            CollectionReply::Bytes(consumer_count.to_string().into_bytes()),
+        ])
     });
-    let shares: Vec<Answer> = shares.collect();
-    let shares = if shares.is_empty() { Answer::NilArray } else { Answer::Array(shares) };
-    Answer::Array(vec![
-        Answer::count(count),
-        id(ends.map(|ends| ends.0)),
-        id(ends.map(|ends| ends.1)),
-        shares,
+    let by_consumer: Vec<CollectionReply> = by_consumer.collect();
+    let by_consumer =
+        if by_consumer.is_empty() { CollectionReply::NilArray } else { CollectionReply::Array(by_consumer) };
+    CollectionReply::Array(vec![
+        CollectionReply::count(count),
+        id(id_range.map(|id_range| id_range.0)),
+        id(id_range.map(|id_range| id_range.1)),
+        by_consumer,
     ])
 }
 
-pub(super) fn number(number: u64) -> Answer {
-    Answer::Integer(i64::try_from(number).unwrap_or(i64::MAX))
+pub(super) fn number(number: u64) -> CollectionReply {
+    CollectionReply::Integer(i64::try_from(number).unwrap_or(i64::MAX))
 }
 
 /// Looks up or creates the requesting consumer, and updates its seen time.
-fn asking(key: &mut Draft, group: &Group, name: &[u8]) -> Consumer {
-    let known = group.consumer(key, name);
-    let mut consumer = known.unwrap_or(Consumer { name: name.to_vec(), seen_ms: 0, active_ms: None });
+fn touch_consumer(key: &mut KeyWriteSet, group: &Group, name: &[u8]) -> Consumer {
+    let existing = group.consumer(key, name);
+    let mut consumer = existing.unwrap_or(Consumer { name: name.to_vec(), seen_ms: 0, active_ms: None });
     consumer.seen_ms = key.now().0;
     group.write_consumer(key, &consumer);
     consumer
@@ -107,29 +118,36 @@ fn asking(key: &mut Draft, group: &Group, name: &[u8]) -> Consumer {
 
 /// The options that `XCLAIM` applies to each entry.
 struct Claim {
-    least_idle_ms: u64,
-    at_ms: u64,
+    min_idle_ms: u64,
+    delivered_ms: u64,
     count: Option<u64>,
     is_forced: bool,
-    is_brief: bool,
+    is_just_id: bool,
     /// `LASTID`: the minimum for the group's last delivered ID.
     last: Id,
 }
 
 impl Claim {
-    fn new(key: &Draft, least_idle: &[u8], text: &'static str) -> Result<Claim, Refusal> {
-        let least_idle = parse_integer(least_idle).ok_or(Refusal::text(text))?;
-        let least_idle_ms = u64::try_from(least_idle).unwrap_or(0);
-        let (is_forced, is_brief) = (false, false);
-        Ok(Claim { least_idle_ms, at_ms: key.now().0, count: None, is_forced, is_brief, last: Id::ZERO })
+    fn new(key: &KeyWriteSet, min_idle: &[u8], error_text: &'static str) -> Result<Claim, CollectionError> {
+        let min_idle = parse_integer(min_idle).ok_or(CollectionError::text(error_text))?;
+        let min_idle_ms = u64::try_from(min_idle).unwrap_or(0);
+        let (is_forced, is_just_id) = (false, false);
+        Ok(Claim {
+            min_idle_ms,
+            delivered_ms: key.now().0,
+            count: None,
+            is_forced,
+            is_just_id,
+            last: Id::ZERO,
+        })
     }
 
-    fn parse_options(&mut self, key: &Draft, words: &[&[u8]]) -> Result<(), Refusal> {
+    fn parse_options(&mut self, key: &KeyWriteSet, args: &[&[u8]]) -> Result<(), CollectionError> {
         let now = i64::try_from(key.now().0).unwrap_or(i64::MAX);
-        let number = |word, text| parse_integer(word).ok_or(Refusal::text(text));
+        let number = |arg, error_text| parse_integer(arg).ok_or(CollectionError::text(error_text));
         // As in Redis, a negative or future time means now.
         let time = |ms: i64| u64::try_from(ms).unwrap_or(key.now().0).min(key.now().0);
-        let mut rest = words;
+        let mut rest = args;
         loop {
             rest = match rest {
                 [] => return Ok(()),
@@ -138,16 +156,16 @@ impl Claim {
                     rest
                 }
                 [name, rest @ ..] if is(name, "justid") => {
-                    self.is_brief = true;
+                    self.is_just_id = true;
                     rest
                 }
                 [name, ms, rest @ ..] if is(name, "idle") => {
-                    self.at_ms =
+                    self.delivered_ms =
                         time(now.wrapping_sub(number(ms, "ERR Invalid IDLE option argument for XCLAIM")?));
                     rest
                 }
                 [name, ms, rest @ ..] if is(name, "time") => {
-                    self.at_ms = time(number(ms, "ERR Invalid TIME option argument for XCLAIM")?);
+                    self.delivered_ms = time(number(ms, "ERR Invalid TIME option argument for XCLAIM")?);
                     rest
                 }
                 [name, count, rest @ ..] if is(name, "retrycount") => {
@@ -161,114 +179,134 @@ impl Claim {
                     rest
                 }
                 [name, ..] => {
-                    return Err(Refusal(format!("ERR Unrecognized XCLAIM option '{}'", shown(name)).into()));
+                    return Err(CollectionError(
+                        format!("ERR Unrecognized XCLAIM option '{}'", display_name(name)).into(),
+                    ));
                 }
             }
         }
     }
 
     /// Transfers `pending` to `consumer` and returns the entry, if it has been idle for long enough.
-    fn take(&self, key: &mut Draft, mut pending: Pending, consumer: &mut Consumer) -> Option<Answer> {
-        if pending.idle_ms(key) < self.least_idle_ms {
+    fn assign_if_idle(
+        &self,
+        key: &mut KeyWriteSet,
+        mut pending: Pending,
+        consumer: &mut Consumer,
+    ) -> Option<CollectionReply> {
+        if pending.idle_ms(key) < self.min_idle_ms {
             return None;
         }
-        Some(self.give(key, &mut pending, consumer))
+        Some(self.assign(key, &mut pending, consumer))
     }
 
-    fn give(&self, key: &mut Draft, pending: &mut Pending, consumer: &mut Consumer) -> Answer {
-        let counted = pending.count.saturating_add(u64::from(!self.is_brief));
-        (pending.at_ms, pending.count) = (self.at_ms, self.count.unwrap_or(counted));
+    fn assign(
+        &self,
+        key: &mut KeyWriteSet,
+        pending: &mut Pending,
+        consumer: &mut Consumer,
+    ) -> CollectionReply {
+        let incremented = pending.count.saturating_add(u64::from(!self.is_just_id));
+        (pending.delivered_ms, pending.count) = (self.delivered_ms, self.count.unwrap_or(incremented));
         pending.consumer.clone_from(&consumer.name);
         pending.write(key);
         consumer.active_ms = Some(key.now().0);
-        match key.at(place(pending.id)).filter(|_| !self.is_brief) {
-            Some(entry) => told(entry),
-            None => Answer::Bytes(pending.id.text()),
+        match key.get_by_id(element_id(pending.id)).filter(|_| !self.is_just_id) {
+            Some(entry) => to_reply(entry),
+            None => CollectionReply::Bytes(pending.id.text()),
         }
     }
 }
 
 /// `XCLAIM key group consumer min-idle-time id … [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID]
 /// [LASTID id]`. The first argument is the key's name.
-pub(super) fn xclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    let [name, group, consumer, least_idle, rest @ ..] = words else { return Err(Refusal::SYNTAX) };
+pub(super) fn xclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    let [name, group, consumer, min_idle, rest @ ..] = args else { return Err(CollectionError::SYNTAX) };
     let mut group = find(key, name, group)?;
-    let mut claim = Claim::new(key, least_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
-    let ids: Vec<Id> = rest.iter().map_while(|word| Id::parse(word, 0).ok()).collect();
+    let mut claim = Claim::new(key, min_idle, "ERR Invalid min-idle-time argument for XCLAIM")?;
+    let ids: Vec<Id> = rest.iter().map_while(|arg| Id::parse(arg, 0).ok()).collect();
     claim.parse_options(key, rest.get(ids.len()..).unwrap_or_default())?;
     check_stream_name(consumer)?;
     check_pending(ids.iter().map(|_| *consumer))?;
-    if !claim.is_brief {
-        let reply_bytes =
-            |entry: &Element| entry.value().len() + words_of(entry).count() * size_of::<Answer>();
-        check_repetitions(ids.iter().filter_map(|id| key.at(place(*id))), reply_bytes)?;
+    if !claim.is_just_id {
+        let reply_bytes = |entry: &Element| {
+            entry.value().len() + fields_and_values(entry).count() * size_of::<CollectionReply>()
+        };
+        check_repetitions(ids.iter().filter_map(|id| key.get_by_id(element_id(*id))), reply_bytes)?;
     }
     if claim.last > group.last {
-        group.begin_at(key, claim.last);
+        group.set_start(key, claim.last);
         group.write(key);
     }
-    let mut consumer = asking(key, &group, consumer);
+    let mut consumer = touch_consumer(key, &group, consumer);
     let mut claimed = Vec::new();
     for id in ids {
         let pending = group.pending(key, id);
-        if key.at(place(id)).is_none() {
+        if key.get_by_id(element_id(id)).is_none() {
             group.acknowledge(key, id);
             continue;
         }
         match pending {
-            Some(pending) => claimed.extend(claim.take(key, pending, &mut consumer)),
+            Some(pending) => claimed.extend(claim.assign_if_idle(key, pending, &mut consumer)),
             None if claim.is_forced => {
-                let mut pending = group.delivered(key, id, &consumer.name);
-                claimed.push(claim.give(key, &mut pending, &mut consumer));
+                let mut pending = group.new_pending(key, id, &consumer.name);
+                claimed.push(claim.assign(key, &mut pending, &mut consumer));
             }
             None => {}
         }
     }
     group.write_consumer(key, &consumer);
-    Ok(Answer::Array(claimed))
+    Ok(CollectionReply::Array(claimed))
 }
 
 /// `XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]`: returns the next cursor, the
 /// claimed entries, and the IDs of deleted entries. The first argument is the key's name.
-pub(super) fn xautoclaim(key: &mut Draft, words: &[&[u8]]) -> Result<Answer, Refusal> {
-    const BAD_COUNT: Refusal = Refusal::text("ERR COUNT must be > 0");
-    let [name, group, consumer, least_idle, start, options @ ..] = words else { return Err(Refusal::SYNTAX) };
-    let mut claim = Claim::new(key, least_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
+pub(super) fn xautoclaim(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    const BAD_COUNT: CollectionError = CollectionError::text("ERR COUNT must be > 0");
+    let [name, group, consumer, min_idle, start, options @ ..] = args else {
+        return Err(CollectionError::SYNTAX);
+    };
+    let mut claim = Claim::new(key, min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM")?;
     let (start, mut count, mut rest) = (Id::parse_start(start)?, 100, options);
     while !rest.is_empty() {
         rest = match rest {
-            [name, most, rest @ ..] if is(name, "count") => {
-                let most = parse_integer(most).filter(|most| (1..=i64::MAX / 16).contains(most));
-                count = most.and_then(|most| usize::try_from(most).ok()).ok_or(BAD_COUNT)?;
+            [name, limit, rest @ ..] if is(name, "count") => {
+                let limit = parse_integer(limit).filter(|limit| (1..=i64::MAX / 16).contains(limit));
+                count = limit.and_then(|limit| usize::try_from(limit).ok()).ok_or(BAD_COUNT)?;
                 rest
             }
             [name, rest @ ..] if is(name, "justid") => {
-                claim.is_brief = true;
+                claim.is_just_id = true;
                 rest
             }
-            _ => return Err(Refusal::SYNTAX),
+            _ => return Err(CollectionError::SYNTAX),
         }
     }
     let group = find(key, name, group)?;
     check_stream_name(consumer)?;
     let count = count.min(pending_entries_max(consumer));
-    let mut consumer = asking(key, &group, consumer);
-    let (mut claimed, mut deleted, mut looks) = (Vec::new(), Vec::new(), count.saturating_mul(LOOKS));
-    let looked_at: Vec<Pending> = group.all_pending(key, start).take(looks.saturating_add(1)).collect();
-    let mut all = looked_at.into_iter().peekable();
-    while looks > 0
+    let mut consumer = touch_consumer(key, &group, consumer);
+    let (mut claimed, mut deleted, mut attempts) =
+        (Vec::new(), Vec::new(), count.saturating_mul(ATTEMPTS_PER_ENTRY));
+    let candidates: Vec<Pending> = group.all_pending(key, start).take(attempts.saturating_add(1)).collect();
+    let mut all = candidates.into_iter().peekable();
+    while attempts > 0
         && claimed.len() + deleted.len() < count
         && let Some(pending) = all.next()
     {
-        looks -= 1;
-        if key.at(place(pending.id)).is_none() {
+        attempts -= 1;
+        if key.get_by_id(element_id(pending.id)).is_none() {
             group.acknowledge(key, pending.id);
-            deleted.push(Answer::Bytes(pending.id.text()));
+            deleted.push(CollectionReply::Bytes(pending.id.text()));
         } else {
-            claimed.extend(claim.take(key, pending, &mut consumer));
+            claimed.extend(claim.assign_if_idle(key, pending, &mut consumer));
         }
     }
     group.write_consumer(key, &consumer);
     let next = all.peek().map_or(Id::ZERO, |next| next.id);
-    Ok(Answer::Array(vec![Answer::Bytes(next.text()), Answer::Array(claimed), Answer::Array(deleted)]))
+    Ok(CollectionReply::Array(vec![
+        CollectionReply::Bytes(next.text()),
+        CollectionReply::Array(claimed),
+        CollectionReply::Array(deleted),
+    ]))
 }

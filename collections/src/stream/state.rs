@@ -1,4 +1,4 @@
-//! A stream's metadata, stored as elements of [`Kind::Stream`].
+//! A stream's metadata, stored as elements of [`ElementKind::Stream`].
 //!
 //! | element ID, from the highest bit (widths in bits) | contents; element name | value |
 //! |---|---|---|
@@ -10,38 +10,38 @@
 //! | group 42, 3 in 2 bits, hash 80, rank 4 | a pending entry whose ID does not fit; the ID | as above |
 //!
 //! A group's number is the hash of its name, so both sides of a partition derive the same one. A pending
-//! entry has the rank of the primary that first delivered it; [`Place::rank`] explains why. Only
+//! entry has the rank of the primary that first delivered it; [`ElementId::rank`] explains why. Only
 //! client-supplied IDs can fail to fit: those beyond the year 2527, or with a sequence number above 2^36.
 
-use gyre_storage::{Element, Elements, Kind, NOBODY, Place, varint};
+use gyre_storage::{Element, ElementId, ElementKind, Elements, SHARED_RANK, varint};
 
 use super::id::Id;
-use crate::{Draft, Refusal};
+use crate::{CollectionError, KeyWriteSet};
 
-const KIND: Kind = Kind::Stream;
+const KIND: ElementKind = ElementKind::Stream;
 
 const GROUP_SHIFT: u32 = 86;
 const SECTION_SHIFT: u32 = 84;
 const RANK_BITS: u32 = 4;
 const CONSUMERS: u128 = 1;
 const PENDING: u128 = 2;
-const PENDING_ODD: u128 = 3;
+const PENDING_HASHED: u128 = 3;
 
 const MS_BITS: u32 = 44;
 const SEQUENCE_BITS: u32 = 36;
 
-fn place(group: u128, section: u128, rest: u128, rank: u8) -> Place {
+fn element_id(group: u128, section: u128, rest: u128, rank: u8) -> ElementId {
     let at = group << GROUP_SHIFT | section << SECTION_SHIFT | rest << RANK_BITS | u128::from(rank);
-    Place { kind: KIND, at }
+    ElementId { kind: KIND, raw: at }
 }
 
 /// The upper `bits` of the hash of `name`.
 fn hash(name: &[u8], bits: u32) -> u128 {
-    Place::named(KIND, name).at >> (u128::BITS - bits)
+    ElementId::named(KIND, name).raw >> (u128::BITS - bits)
 }
 
-pub(super) fn gaps_place(rank: u8) -> Place {
-    place(0, 0, 1, rank)
+pub(super) fn gaps_element_id(rank: u8) -> ElementId {
+    element_id(0, 0, 1, rank)
 }
 
 pub(super) fn put_id(out: &mut Vec<u8>, id: Id) {
@@ -78,23 +78,23 @@ pub(super) struct Head {
 }
 
 impl Head {
-    fn place(rank: u8) -> Place {
-        place(0, 0, 0, rank)
+    fn element_id(rank: u8) -> ElementId {
+        element_id(0, 0, 0, rank)
     }
 
     /// The heads of all ranks.
-    pub(super) fn all(key: &Draft) -> impl Iterator<Item = (u8, Head)> + Clone {
-        let end = Head::place(NOBODY);
-        let heads = key.iter(KIND, 0).take_while(move |element| element.place <= end);
+    pub(super) fn all(key: &KeyWriteSet) -> impl Iterator<Item = (u8, Head)> + Clone {
+        let end = Head::element_id(SHARED_RANK);
+        let heads = key.iter(KIND, 0).take_while(move |element| element.id <= end);
         heads.map(|element| {
-            let mut from = Reader(element.value());
-            let head = Head { last: from.id(), deleted: from.id(), added: from.number() };
-            (u8::try_from(element.place.at).unwrap_or(NOBODY), head)
+            let mut reader = Reader(element.value());
+            let head = Head { last: reader.id(), deleted: reader.id(), added: reader.number() };
+            (u8::try_from(element.id.raw).unwrap_or(SHARED_RANK), head)
         })
     }
 
     /// The aggregate of all heads.
-    pub(super) fn of(key: &Draft) -> Head {
+    pub(super) fn aggregate(key: &KeyWriteSet) -> Head {
         Head::all(key).fold(Head::default(), |all, (_, head)| Head {
             last: all.last.max(head.last),
             deleted: all.deleted.max(head.deleted),
@@ -103,14 +103,14 @@ impl Head {
     }
 
     /// Updates the head of `rank`, creating it if necessary.
-    pub(super) fn change(key: &mut Draft, rank: u8, change: impl FnOnce(&mut Head)) {
-        let mut head = Head::all(key).find(|(known, _)| *known == rank).unwrap_or_default().1;
-        change(&mut head);
+    pub(super) fn update(key: &mut KeyWriteSet, rank: u8, update: impl FnOnce(&mut Head)) {
+        let mut head = Head::all(key).find(|(other_rank, _)| *other_rank == rank).unwrap_or_default().1;
+        update(&mut head);
         let mut value = Vec::with_capacity(size_of::<Head>());
         put_id(&mut value, head.last);
         put_id(&mut value, head.deleted);
         varint::put(&mut value, head.added);
-        key.put_at(Head::place(rank), b"", &value);
+        key.put_by_id(Head::element_id(rank), b"", &value);
     }
 }
 
@@ -124,7 +124,7 @@ pub(super) struct Group {
     /// The last ID delivered.
     pub(super) last: Id,
     /// The number of entries added up to `last` (`entries-read`), if known.
-    pub(super) read: Option<u64>,
+    pub(super) entries_read: Option<u64>,
     /// Each rank's last ID when the group last scanned it. If a head has advanced since, entries before
     /// `last` may still be new, because the other side of a partition added them.
     seen: Vec<(u8, Id)>,
@@ -146,40 +146,40 @@ impl Group {
             number,
             start: Id::ZERO,
             last: Id::ZERO,
-            read: None,
+            entries_read: None,
             seen: Vec::new(),
             late: Vec::new(),
         }
     }
 
-    fn of(element: &Element) -> Group {
-        let mut from = Reader(element.value());
-        let (start, last, read) = (from.id(), from.id(), from.number().checked_sub(1));
-        let late = (0..from.number()).map_while(|_| (!from.0.is_empty()).then(|| from.id())).collect();
+    fn decode(element: &Element) -> Group {
+        let mut reader = Reader(element.value());
+        let (start, last, entries_read) = (reader.id(), reader.id(), reader.number().checked_sub(1));
+        let late = (0..reader.number()).map_while(|_| (!reader.0.is_empty()).then(|| reader.id())).collect();
         let mut seen = Vec::new();
-        while !from.0.is_empty() {
-            let rank = u8::try_from(from.number()).unwrap_or(NOBODY);
-            seen.push((rank, from.id()));
+        while !reader.0.is_empty() {
+            let rank = u8::try_from(reader.number()).unwrap_or(SHARED_RANK);
+            seen.push((rank, reader.id()));
         }
-        let number = element.place.at >> GROUP_SHIFT;
-        Group { name: element.name().to_vec(), number, start, last, read, seen, late }
+        let number = element.id.raw >> GROUP_SHIFT;
+        Group { name: element.name().to_vec(), number, start, last, entries_read, seen, late }
     }
 
-    pub(super) fn find(key: &Draft, name: &[u8]) -> Option<Group> {
-        let element = key.at(place(Group::number(name), 0, 0, NOBODY));
-        element.filter(|element| element.name() == name).map(Group::of)
+    pub(super) fn find(key: &KeyWriteSet, name: &[u8]) -> Option<Group> {
+        let element = key.get_by_id(element_id(Group::number(name), 0, 0, SHARED_RANK));
+        element.filter(|element| element.name() == name).map(Group::decode)
     }
 
     /// All groups, sorted by name.
-    pub(super) fn all(key: &Draft) -> Vec<Group> {
+    pub(super) fn all(key: &KeyWriteSet) -> Vec<Group> {
         let (mut groups, mut number) = (Vec::new(), 1);
         // Past the highest group number, element IDs would wrap around.
         while number <= u128::MAX >> GROUP_SHIFT
-            && let Some(element) = key.iter(KIND, key.rank_of(place(number, 0, 0, 0))).next()
+            && let Some(element) = key.iter(KIND, key.rank_of(element_id(number, 0, 0, 0))).next()
         {
-            number = element.place.at >> GROUP_SHIFT;
-            if element.place == place(number, 0, 0, NOBODY) {
-                groups.push(Group::of(element));
+            number = element.id.raw >> GROUP_SHIFT;
+            if element.id == element_id(number, 0, 0, SHARED_RANK) {
+                groups.push(Group::decode(element));
             }
             number += 1;
         }
@@ -187,63 +187,71 @@ impl Group {
         groups
     }
 
-    pub(super) fn write(&self, key: &mut Draft) {
+    pub(super) fn write(&self, key: &mut KeyWriteSet) {
         let mut value = Vec::new();
         put_id(&mut value, self.start);
         put_id(&mut value, self.last);
-        varint::put(&mut value, self.read.and_then(|read| read.checked_add(1)).unwrap_or(0));
+        varint::put(
+            &mut value,
+            self.entries_read.and_then(|entries_read| entries_read.checked_add(1)).unwrap_or(0),
+        );
         varint::put(&mut value, self.late.len() as u64);
         self.late.iter().for_each(|id| put_id(&mut value, *id));
         for (rank, id) in &self.seen {
             varint::put(&mut value, (*rank).into());
             put_id(&mut value, *id);
         }
-        key.put_at(place(self.number, 0, 0, NOBODY), &self.name, &value);
+        key.put_by_id(element_id(self.number, 0, 0, SHARED_RANK), &self.name, &value);
     }
 
     /// Removes the group with its consumers and pending entries.
-    pub(super) fn remove(&self, key: &mut Draft) {
-        let elements = key.iter(KIND, key.rank_of(place(self.number, 0, 0, 0)));
-        let own =
-            elements.map(|element| element.place).take_while(|place| place.at >> GROUP_SHIFT == self.number);
-        let own: Vec<Place> = own.collect();
-        key.remove_all(own);
+    pub(super) fn remove(&self, key: &mut KeyWriteSet) {
+        let elements = key.iter(KIND, key.rank_of(element_id(self.number, 0, 0, 0)));
+        let owned = elements
+            .map(|element| element.id)
+            .take_while(|element_id| element_id.raw >> GROUP_SHIFT == self.number);
+        let owned: Vec<ElementId> = owned.collect();
+        key.remove_all(owned);
     }
 
     /// Positions the group so that exactly the entries after `start` are delivered.
-    pub(super) fn begin_at(&mut self, key: &Draft, start: Id) {
+    pub(super) fn set_start(&mut self, key: &KeyWriteSet, start: Id) {
         (self.start, self.last) = (start, start);
         self.late.clear();
-        self.see(key);
+        self.mark_all_scanned(key);
     }
 
     /// Records the current last ID of every rank as scanned.
-    fn see(&mut self, key: &Draft) {
+    fn mark_all_scanned(&mut self, key: &KeyWriteSet) {
         self.seen = Head::all(key).map(|(rank, head)| (rank, head.last)).collect();
     }
 
     /// For each rank, the ID after which its entries are new to the group.
-    pub(super) fn marks(&self, key: &Draft) -> Vec<(u8, Id)> {
-        let mark = |(rank, head): (u8, Head)| {
-            let seen = self.seen.iter().find(|(known, _)| *known == rank).map_or(Id::ZERO, |(_, seen)| *seen);
-            let done = if seen == head.last { self.last } else { self.last.min(seen) };
-            (rank, done.max(self.start))
+    pub(super) fn cursors(&self, key: &KeyWriteSet) -> Vec<(u8, Id)> {
+        let cursor = |(rank, head): (u8, Head)| {
+            let seen = self
+                .seen
+                .iter()
+                .find(|(other_rank, _)| *other_rank == rank)
+                .map_or(Id::ZERO, |(_, seen)| *seen);
+            let delivered_up_to = if seen == head.last { self.last } else { self.last.min(seen) };
+            (rank, delivered_up_to.max(self.start))
         };
-        Head::all(key).map(mark).collect()
+        Head::all(key).map(cursor).collect()
     }
 
-    /// Records that the entries that were new by `cursors` have been delivered up to `end`. `has_more` says
+    /// Records that the entries that were new by `cursors` have been delivered up to `end`. `has_elements` says
     /// whether others may follow.
-    pub(super) fn pass(&mut self, key: &Draft, marks: &[(u8, Id)], end: Id, is_more: bool) {
-        if is_more && end < self.last {
+    pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
+        if has_more && end < self.last {
             // More entries arrived late than this read requested.
-            let late = marks.iter().filter(|(_, mark)| *mark < self.last);
-            let late: Vec<(u8, Id)> = late.map(|(rank, mark)| (*rank, end.max(*mark))).collect();
-            self.seen.retain(|(rank, _)| late.iter().all(|(known, _)| known != rank));
+            let late = cursors.iter().filter(|(_, cursor)| *cursor < self.last);
+            let late: Vec<(u8, Id)> = late.map(|(rank, cursor)| (*rank, end.max(*cursor))).collect();
+            self.seen.retain(|(rank, _)| late.iter().all(|(other_rank, _)| other_rank != rank));
             self.seen.extend(late);
         } else {
             self.last = self.last.max(end);
-            self.see(key);
+            self.mark_all_scanned(key);
         }
     }
 }
@@ -259,42 +267,42 @@ pub(super) struct Consumer {
 }
 
 impl Group {
-    fn consumer_place(&self, name: &[u8]) -> Place {
-        place(self.number, CONSUMERS, hash(name, 80), NOBODY)
+    fn consumer_element_id(&self, name: &[u8]) -> ElementId {
+        element_id(self.number, CONSUMERS, hash(name, 80), SHARED_RANK)
     }
 
-    pub(super) fn consumer(&self, key: &Draft, name: &[u8]) -> Option<Consumer> {
-        key.at(self.consumer_place(name)).map(Consumer::of)
+    pub(super) fn consumer(&self, key: &KeyWriteSet, name: &[u8]) -> Option<Consumer> {
+        key.get_by_id(self.consumer_element_id(name)).map(Consumer::decode)
     }
 
     /// All consumers, sorted by name.
-    pub(super) fn consumers(&self, key: &Draft) -> Vec<Consumer> {
-        let (first, end) = (place(self.number, CONSUMERS, 0, 0), place(self.number, PENDING, 0, 0));
-        let elements = key.iter(KIND, key.rank_of(first)).take_while(|element| element.place < end);
-        let mut consumers: Vec<Consumer> = elements.map(Consumer::of).collect();
+    pub(super) fn consumers(&self, key: &KeyWriteSet) -> Vec<Consumer> {
+        let (first, end) = (element_id(self.number, CONSUMERS, 0, 0), element_id(self.number, PENDING, 0, 0));
+        let elements = key.iter(KIND, key.rank_of(first)).take_while(|element| element.id < end);
+        let mut consumers: Vec<Consumer> = elements.map(Consumer::decode).collect();
         consumers.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         consumers
     }
 
-    pub(super) fn write_consumer(&self, key: &mut Draft, consumer: &Consumer) {
+    pub(super) fn write_consumer(&self, key: &mut KeyWriteSet, consumer: &Consumer) {
         let mut value = Vec::new();
         varint::put(&mut value, consumer.seen_ms);
         varint::put(&mut value, consumer.active_ms.map_or(0, |ms| ms + 1));
-        key.put_at(self.consumer_place(&consumer.name), &consumer.name, &value);
+        key.put_by_id(self.consumer_element_id(&consumer.name), &consumer.name, &value);
     }
 
-    pub(super) fn remove_consumer(&self, key: &mut Draft, name: &[u8]) {
-        key.remove_at(self.consumer_place(name));
+    pub(super) fn remove_consumer(&self, key: &mut KeyWriteSet, name: &[u8]) {
+        key.remove_by_id(self.consumer_element_id(name));
     }
 }
 
 impl Consumer {
-    fn of(element: &Element) -> Consumer {
-        let mut from = Reader(element.value());
+    fn decode(element: &Element) -> Consumer {
+        let mut reader = Reader(element.value());
         Consumer {
             name: element.name().to_vec(),
-            seen_ms: from.number(),
-            active_ms: from.number().checked_sub(1),
+            seen_ms: reader.number(),
+            active_ms: reader.number().checked_sub(1),
         }
     }
 }
@@ -303,91 +311,91 @@ impl Consumer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
     pub(super) id: Id,
-    place: Place,
+    element_id: ElementId,
     /// The last delivery time, as a Unix time in milliseconds.
-    pub(super) at_ms: u64,
+    pub(super) delivered_ms: u64,
     /// The number of deliveries.
     pub(super) count: u64,
     pub(super) consumer: Vec<u8>,
 }
 
 impl Pending {
-    fn of(element: &Element) -> Pending {
+    fn decode(element: &Element) -> Pending {
         let id = match element.name().first_chunk() {
             Some(id) => Id(u128::from_be_bytes(*id)),
             None => {
-                let at = element.place.at >> RANK_BITS;
+                let at = element.id.raw >> RANK_BITS;
                 let low = |bits: u32, at: u128| u64::try_from(at & ((1 << bits) - 1)).unwrap_or_default();
                 Id::new(low(MS_BITS, at >> SEQUENCE_BITS), low(SEQUENCE_BITS, at))
             }
         };
-        let mut from = Reader(element.value());
-        let (at_ms, count) = (from.number(), from.number());
-        Pending { id, place: element.place, at_ms, count, consumer: from.0.to_vec() }
+        let mut reader = Reader(element.value());
+        let (delivered_ms, count) = (reader.number(), reader.number());
+        Pending { id, element_id: element.id, delivered_ms, count, consumer: reader.0.to_vec() }
     }
 
     /// Milliseconds since the last delivery.
-    pub(super) fn idle_ms(&self, key: &Draft) -> u64 {
-        key.now().0.saturating_sub(self.at_ms)
+    pub(super) fn idle_ms(&self, key: &KeyWriteSet) -> u64 {
+        key.now().0.saturating_sub(self.delivered_ms)
     }
 
-    pub(super) fn write(&self, key: &mut Draft) {
+    pub(super) fn write(&self, key: &mut KeyWriteSet) {
         let mut value = Vec::new();
-        varint::put(&mut value, self.at_ms);
+        varint::put(&mut value, self.delivered_ms);
         varint::put(&mut value, self.count);
         value.extend_from_slice(&self.consumer);
         let name = self.id.0.to_be_bytes();
-        let is_odd = self.place.at >> SECTION_SHIFT & 3 == PENDING_ODD;
-        key.put_at(self.place, if is_odd { &name } else { b"" }, &value);
+        let is_hashed = self.element_id.raw >> SECTION_SHIFT & 3 == PENDING_HASHED;
+        key.put_by_id(self.element_id, if is_hashed { &name } else { b"" }, &value);
     }
 }
 
 impl Group {
     /// The element ID of the pending entry `id`, if a primary of `rank` delivered it.
-    fn pending_place(&self, id: Id, rank: u8) -> Place {
+    fn pending_element_id(&self, id: Id, rank: u8) -> ElementId {
         let (ms, sequence) = id.parts();
         if ms >> MS_BITS == 0 && sequence >> SEQUENCE_BITS == 0 {
             let id = u128::from(ms) << SEQUENCE_BITS | u128::from(sequence);
-            return place(self.number, PENDING, id, rank);
+            return element_id(self.number, PENDING, id, rank);
         }
-        place(self.number, PENDING_ODD, hash(&id.0.to_be_bytes(), 80), rank)
+        element_id(self.number, PENDING_HASHED, hash(&id.0.to_be_bytes(), 80), rank)
     }
 
     /// Creates the pending entry for the first delivery of `id`, to `consumer`, at the current time.
-    pub(super) fn delivered(&self, key: &Draft, id: Id, consumer: &[u8]) -> Pending {
-        let place = self.pending_place(id, key.rank());
-        Pending { id, place, at_ms: key.now().0, count: 1, consumer: consumer.to_vec() }
+    pub(super) fn new_pending(&self, key: &KeyWriteSet, id: Id, consumer: &[u8]) -> Pending {
+        let element_id = self.pending_element_id(id, key.primary_rank());
+        Pending { id, element_id, delivered_ms: key.now().0, count: 1, consumer: consumer.to_vec() }
     }
 
-    pub(super) fn pending(&self, key: &Draft, id: Id) -> Option<Pending> {
-        let first = self.pending_place(id, 0);
+    pub(super) fn pending(&self, key: &KeyWriteSet, id: Id) -> Option<Pending> {
+        let first = self.pending_element_id(id, 0);
         let found = key.iter(KIND, key.rank_of(first)).next();
-        found.filter(|element| element.place.at >> RANK_BITS == first.at >> RANK_BITS).map(Pending::of)
+        found.filter(|element| element.id.raw >> RANK_BITS == first.raw >> RANK_BITS).map(Pending::decode)
     }
 
     /// Removes `id` from the pending entries. Returns whether it was pending.
-    pub(super) fn acknowledge(&self, key: &mut Draft, id: Id) -> bool {
-        let mut was_there = false;
+    pub(super) fn acknowledge(&self, key: &mut KeyWriteSet, id: Id) -> bool {
+        let mut existed = false;
         // Both sides of a partition may have delivered it.
         while let Some(pending) = self.pending(key, id) {
-            was_there |= key.remove_at(pending.place);
+            existed |= key.remove_by_id(pending.element_id);
         }
-        was_there
+        existed
     }
 
     /// The pending entries from `start` on, in ID order.
     pub(super) fn all_pending<'a>(
         &self,
-        key: &'a Draft,
+        key: &'a KeyWriteSet,
         start: Id,
     ) -> Box<dyn Iterator<Item = Pending> + 'a> {
-        let is_own = |group: u128| move |element: &&Element| element.place.at >> GROUP_SHIFT == group;
-        let of_section = |first: Place| {
-            key.iter(KIND, key.rank_of(first)).take_while(is_own(self.number)).map(Pending::of)
+        let is_in_group = |group: u128| move |element: &&Element| element.id.raw >> GROUP_SHIFT == group;
+        let of_section = |first: ElementId| {
+            key.iter(KIND, key.rank_of(first)).take_while(is_in_group(self.number)).map(Pending::decode)
         };
-        let mut odd = of_section(place(self.number, PENDING_ODD, 0, 0)).peekable();
-        if odd.peek().is_some() {
-            let mut all: Vec<Pending> = of_section(place(self.number, PENDING, 0, 0)).collect();
+        let mut hashed = of_section(element_id(self.number, PENDING_HASHED, 0, 0)).peekable();
+        if hashed.peek().is_some() {
+            let mut all: Vec<Pending> = of_section(element_id(self.number, PENDING, 0, 0)).collect();
             all.retain(|pending| pending.id >= start);
             all.sort_by_key(|pending| pending.id);
             all.dedup_by_key(|pending| pending.id);
@@ -395,9 +403,9 @@ impl Group {
         }
         let (ms, sequence) = start.parts();
         let first = if ms >> MS_BITS != 0 {
-            place(self.number, PENDING_ODD, 0, 0)
+            element_id(self.number, PENDING_HASHED, 0, 0)
         } else {
-            self.pending_place(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
+            self.pending_element_id(Id::new(ms, sequence.min((1 << SEQUENCE_BITS) - 1)), 0)
         };
         let mut last = None;
         Box::new(
@@ -408,30 +416,31 @@ impl Group {
 }
 
 /// The total number of consumers in all groups.
-pub(super) fn consumers_among(elements: &Elements) -> usize {
+pub(super) fn consumer_count(elements: &Elements) -> usize {
     let is_consumer = |element: &&Element| {
-        let at = element.place.at;
+        let at = element.id.raw;
         at >> SECTION_SHIFT & 3 == CONSUMERS && at >> GROUP_SHIFT != 0
     };
     elements.iter(KIND, 0).filter(is_consumer).count()
 }
 
 /// Returns whether the stream exists. Fails if the key has another type.
-pub(super) fn require(key: &Draft) -> Result<bool, Refusal> {
-    key.require(KIND)?;
+pub(super) fn check_stream(key: &KeyWriteSet) -> Result<bool, CollectionError> {
+    key.check_kind(KIND)?;
     Ok(key.len(KIND) > 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::draft;
+    use crate::testing::empty_write_set;
 
     #[test]
-    fn a_group_of_the_greatest_number_is_listed_once_and_a_count_beyond_all_is_unknown() {
-        let mut key = draft(1);
-        let group = Group { number: u128::MAX >> GROUP_SHIFT, read: Some(u64::MAX), ..Group::new(b"last") };
+    fn the_highest_group_number_is_listed_once_and_an_overflowing_read_count_is_unknown() {
+        let mut key = empty_write_set(1);
+        let group =
+            Group { number: u128::MAX >> GROUP_SHIFT, entries_read: Some(u64::MAX), ..Group::new(b"last") };
         group.write(&mut key);
-        assert_eq!(Group::all(&key), [Group { read: None, ..group }]);
+        assert_eq!(Group::all(&key), [Group { entries_read: None, ..group }]);
     }
 }

@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
-use gyre_storage::{Elements, Hlc, Kind, Patch, UnixMillis, Version};
+use gyre_storage::{ElementKind, Elements, Hlc, Patch, UnixMillis, Version};
 use proptest::prelude::*;
 
-use crate::testing::Keys;
-use crate::{Answer, Draft, Surroundings, actor, find};
+use crate::testing::Keyspace;
+use crate::{CollectionReply, CommandEnv, KeyWriteSet, actor, find};
 
 #[test]
-fn answers_are_those_of_redis() {
+fn replies_match_redis() {
     let lines = "
         xlen s                              = 0
         xadd s nomkstream * a 1             = nil
@@ -57,19 +57,19 @@ fn answers_are_those_of_redis() {
         xgroup|destroy s s g                = 0
         lpush s a                           = WRONGTYPE Operation against a key holding the wrong kind of value
         xinfo|consumers s s g               = NOGROUP No such consumer group 'g' for key name 's'";
-    Keys::default().check(lines);
+    Keyspace::default().check(lines);
 }
 
 #[test]
-fn ids_that_fit_nowhere_are_pending_in_their_order() {
-    let mut keys = Keys::default();
+fn oversized_ids_keep_their_order_in_the_pending_list() {
+    let mut keys = Keyspace::default();
     keys.check(
         "xadd s 5-18446744073709551615 a 1    = 5-18446744073709551615
          xadd s 6 a 1                         = 6-0
          xadd s 18446744073709551615-1 a 1    = 18446744073709551615-1
          xgroup|create s s g 0                = OK",
     );
-    keys.ask("xreadgroup s s g c 0 ack >");
+    keys.query("xreadgroup s s g c 0 ack >");
     keys.check(
         "xreadgroup s s g c 0 ack 5-7 = [[5-18446744073709551615 [a 1]] [6-0 [a 1]] [18446744073709551615-1 [a 1]]]
          xreadgroup s s g c 0 ack 6   = [[18446744073709551615-1 [a 1]]]
@@ -82,50 +82,53 @@ fn ids_that_fit_nowhere_are_pending_in_their_order() {
 struct Side {
     elements: Elements,
     rank: usize,
-    name: u64,
+    writer_id: u64,
 }
 
 impl Side {
     fn new(rank: usize) -> Side {
-        Side { elements: Elements::default(), rank, name: 7 }
+        Side { elements: Elements::default(), rank, writer_id: 7 }
     }
 
     /// Runs a command at time `clock` and applies its changes. Returns the reply and the encoded element
     /// patch.
-    fn run(&mut self, clock: u64, line: &str) -> (Answer, Vec<u8>) {
-        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let around =
-            Surroundings { now: UnixMillis(clock / 2), actor: actor(self.name, self.rank), random: 0 };
-        let mut draft = Draft::new(self.elements.clone(), None, around);
-        let answer = (find(words[0]).unwrap().run)(&mut draft, &words[1..]).unwrap();
-        let patch = draft.into_patch().into_bytes();
-        self.take(clock, &patch);
-        (answer, patch)
+    fn run(&mut self, clock: u64, line: &str) -> (CollectionReply, Vec<u8>) {
+        let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let env = CommandEnv {
+            now: UnixMillis(clock / 2),
+            actor: actor(self.writer_id, self.rank),
+            random_seed: 0,
+        };
+        let mut write_set = KeyWriteSet::new(self.elements.clone(), None, env);
+        let reply = (find(args[0]).unwrap().run)(&mut write_set, &args[1..]).unwrap();
+        let patch = write_set.into_patch().into_bytes();
+        self.apply(clock, &patch);
+        (reply, patch)
     }
 
     fn version(&self, clock: u64) -> Version {
         Version { hlc: Hlc(clock), node: self.rank as u64 }
     }
 
-    fn take(&mut self, clock: u64, patch: &[u8]) {
+    fn apply(&mut self, clock: u64, patch: &[u8]) {
         let version = self.version(clock);
         for row in Patch::read(patch, version).unwrap() {
-            self.elements.put(row.place, row.version, row.content);
+            self.elements.put(row.id, row.version, row.content);
         }
     }
 
     fn merge(&mut self, other: &Elements) {
-        for (place, version, content) in other.rows() {
-            self.elements.put(place, version, content);
+        for (element_id, version, content) in other.rows() {
+            self.elements.put(element_id, version, content);
         }
     }
 }
 
-fn ids(answer: &Answer) -> Vec<Vec<u8>> {
-    let Answer::Array(entries) = answer else { return Vec::new() };
-    let id = |entry: &Answer| match entry {
-        Answer::Array(parts) => match &parts[..] {
-            [Answer::Bytes(id), ..] => id.clone(),
+fn ids(reply: &CollectionReply) -> Vec<Vec<u8>> {
+    let CollectionReply::Array(entries) = reply else { return Vec::new() };
+    let id = |entry: &CollectionReply| match entry {
+        CollectionReply::Array(parts) => match &parts[..] {
+            [CollectionReply::Bytes(id), ..] => id.clone(),
             _ => panic!("{entry:?}"),
         },
         _ => panic!("{entry:?}"),
@@ -137,7 +140,7 @@ proptest! {
     /// Two nodes act as the stream's primary, alternately or, during a partition, concurrently.
     #[test]
     fn each_entry_reaches_the_group_and_none_is_lost(
-        steps in prop::collection::vec((0usize..2, 0u8..12), 0..300), chosen in any::<bool>()
+        steps in prop::collection::vec((0usize..2, 0u8..12), 0..300), has_explicit_ids in any::<bool>()
     ) {
         let mut sides = [Side::new(0), Side::new(1)];
         sides[0].run(1, "xgroup|create s g 0 mkstream");
@@ -151,9 +154,9 @@ proptest! {
                 0..4 => {
                     // Clients on both sides may supply explicit IDs.
                     for clock in clock..clock + 5 {
-                        let id = if chosen { format!("{clock}-1") } else { "*".to_owned() };
+                        let id = if has_explicit_ids { format!("{clock}-1") } else { "*".to_owned() };
                         let added_now = sides[side].run(clock, &format!("xadd {id} a b")).0;
-                        let Answer::Bytes(id) = added_now else { panic!("{added_now:?}") };
+                        let CollectionReply::Bytes(id) = added_now else { panic!("{added_now:?}") };
                         prop_assert!(added.insert(id), "an ID was generated twice");
                     }
                 }
@@ -186,21 +189,21 @@ proptest! {
         }
         let other = sides[1].elements.clone();
         sides[0].merge(&other);
-        let left = ids(&sides[0].run(100_000, "xrange - +").0);
-        prop_assert_eq!(left, sorted(added.difference(&deleted)));
+        let remaining = ids(&sides[0].run(100_000, "xrange - +").0);
+        prop_assert_eq!(remaining, sorted(added.difference(&deleted)));
         delivered.extend(ids(&sides[0].run(100_001, "xreadgroup s g c 0 ack >").0));
         let text = |id: &Vec<u8>| String::from_utf8(id.clone()).unwrap();
         let lost: Vec<String> = added.difference(&delivered).map(text).collect();
         prop_assert!(lost.is_empty(), "{lost:?} were never delivered");
         // Every delivered and unacknowledged entry can be claimed.
         let pending: BTreeSet<Vec<u8>> = ids(&sides[0].run(100_002, "xpending s g - + 999").0).into_iter().collect();
-        let open = delivered.difference(&acknowledged);
-        let lost: Vec<String> = open.filter(|id| !pending.contains(*id)).map(text).collect();
+        let unacknowledged = delivered.difference(&acknowledged);
+        let lost: Vec<String> = unacknowledged.filter(|id| !pending.contains(*id)).map(text).collect();
         prop_assert!(lost.is_empty(), "{lost:?} are missing from the pending list");
     }
 
     #[test]
-    fn each_entry_is_delivered_once_whoever_leads_while_they_hear_each_other(
+    fn each_entry_is_delivered_once_across_failovers_without_a_partition(
         steps in prop::collection::vec((0usize..2, 0u8..8), 0..200)
     ) {
         let mut sides = [Side::new(0), Side::new(1)];
@@ -210,7 +213,7 @@ proptest! {
             let other = sides[1 - side].elements.clone();
             sides[side].merge(&other);
             if step < 4 {
-                let Answer::Bytes(id) = sides[side].run(clock, "xadd * a b").0 else { panic!() };
+                let CollectionReply::Bytes(id) = sides[side].run(clock, "xadd * a b").0 else { panic!() };
                 added.push(id);
             } else {
                 let read = sides[side].run(clock, &format!("xreadgroup s g c {} noack >", step - 4)).0;
@@ -232,39 +235,39 @@ proptest! {
                 4 => "xgroup|create s g 0 mkstream",
                 _ => "xtrim maxlen 1",
             };
-            if step == 4 && sides[side].elements.len(Kind::Stream) > 0 {
+            if step == 4 && sides[side].elements.len(ElementKind::Stream) > 0 {
                 continue;
             }
             log.push((side, clock, sides[side].run(clock, line).1));
         }
-        let take = |all: &mut Side, (side, clock, patch): &(usize, u64, Vec<u8>)| {
+        let apply = |all: &mut Side, (side, clock, patch): &(usize, u64, Vec<u8>)| {
             all.rank = *side;
-            all.take(*clock, patch);
+            all.apply(*clock, patch);
         };
-        let (mut forth, mut back) = (Side::new(0), Side::new(0));
-        log.iter().for_each(|change| take(&mut forth, change));
-        log.iter().rev().for_each(|change| take(&mut back, change));
-        prop_assert_eq!(forth.elements.digest(), back.elements.digest());
+        let (mut forward, mut backward) = (Side::new(0), Side::new(0));
+        log.iter().for_each(|change| apply(&mut forward, change));
+        log.iter().rev().for_each(|change| apply(&mut backward, change));
+        prop_assert_eq!(forward.elements.digest(), backward.elements.digest());
         let (one, other) = (sides[0].elements.clone(), sides[1].elements.clone());
         sides[0].merge(&other);
         sides[1].merge(&one);
-        prop_assert_eq!(sides[0].elements.digest(), forth.elements.digest());
-        prop_assert_eq!(sides[1].elements.digest(), forth.elements.digest());
+        prop_assert_eq!(sides[0].elements.digest(), forward.elements.digest());
+        prop_assert_eq!(sides[1].elements.digest(), forward.elements.digest());
     }
 }
 
 #[test]
-fn an_entry_that_appears_behind_later_ones_of_its_rank_is_delivered_once() {
-    for is_passed_first in [true, false] {
+fn an_entry_that_arrives_after_later_entries_of_its_rank_is_delivered_once() {
+    for reads_before_merge in [true, false] {
         let mut side = Side::new(0);
         side.run(1, "xgroup|create s g 0 mkstream");
         side.run(2, "xadd * a b");
         let mut replica = Side { elements: side.elements.clone(), ..Side::new(0) };
-        let Answer::Bytes(late) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
-        side.name += 1;
+        let CollectionReply::Bytes(late) = replica.run(3, "xadd * a b").0 else { panic!("no ID") };
+        side.writer_id += 1;
         side.run(4, "xadd * a b");
         let read = |side: &mut Side, clock| ids(&side.run(clock, "xreadgroup s g c 0 noack >").0);
-        let mut delivered = if is_passed_first { read(&mut side, 5) } else { Vec::new() };
+        let mut delivered = if reads_before_merge { read(&mut side, 5) } else { Vec::new() };
         side.merge(&replica.elements);
         delivered.extend(read(&mut side, 6));
         delivered.extend(read(&mut side, 7));
@@ -295,7 +298,7 @@ fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
     ] {
         let mut side = Side::new(0);
         side.run(1, "xgroup|create s g 0 mkstream");
-        let mut most = 0;
+        let mut rows_max = 0;
         for clock in (1..=STEPS).map(|step| step * 1_200_000) {
             side.run(clock, add);
             for id in ids(&side.run(clock + 1, "xreadgroup s g c 0 ack >").0) {
@@ -309,9 +312,9 @@ fn a_stream_that_has_run_for_a_year_has_few_more_rows_than_entries() {
                     side.run(clock + 3, &format!("xdel {id}"));
                 }
             }
-            most = most.max(side.elements.rows().count());
+            rows_max = rows_max.max(side.elements.rows().count());
         }
         let bound = if add.contains('~') { 350 } else { 200 };
-        assert!(most <= bound, "{add} {is_deleted} {has_stuck}: {most} rows");
+        assert!(rows_max <= bound, "{add} {is_deleted} {has_stuck}: {rows_max} rows");
     }
 }

@@ -2,71 +2,77 @@
 
 use std::collections::HashMap;
 
-use gyre_storage::{Elements, Hlc, Patch, Place, UnixMillis, Version};
+use gyre_storage::{ElementId, Elements, Hlc, Patch, UnixMillis, Version};
 
-use crate::{Answer, Draft, ManyKeys, Refusal, Surroundings, find, find_many};
+use crate::{
+    CollectionError, CollectionReply, CommandEnv, KeyWriteSet, MultiKeyCommand, find, find_multi_key,
+};
 
 #[derive(Default)]
-pub(crate) struct Keys {
+pub(crate) struct Keyspace {
     keys: HashMap<Vec<u8>, Elements>,
     pub(crate) clock: u64,
 }
 
-impl Keys {
+impl Keyspace {
     /// The view of `key` that a command would get.
-    pub(crate) fn draft(&self, key: &[u8]) -> Draft {
-        self.draft_with(self.elements(key))
+    pub(crate) fn write_set(&self, key: &[u8]) -> KeyWriteSet {
+        self.write_set_with(self.elements(key))
     }
 
     pub(crate) fn elements(&self, key: &[u8]) -> Elements {
         self.keys.get(key).cloned().unwrap_or_default()
     }
 
-    pub(crate) fn draft_with(&self, elements: Elements) -> Draft {
-        let around =
-            Surroundings { now: UnixMillis(1_700_000_000_000 + self.clock), actor: 7, random: self.clock };
-        Draft::new(elements, None, around)
+    pub(crate) fn write_set_with(&self, elements: Elements) -> KeyWriteSet {
+        let env =
+            CommandEnv { now: UnixMillis(1_700_000_000_000 + self.clock), actor: 7, random_seed: self.clock };
+        KeyWriteSet::new(elements, None, env)
     }
 
     /// Runs the command called `name`.
-    pub(crate) fn run(&mut self, name: &[u8], words: &[&[u8]]) -> Result<Answer, Refusal> {
+    pub(crate) fn run(&mut self, name: &[u8], args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
         self.clock += 1;
-        match (find_many(name), find(name), words) {
-            (Some(command), _, words) => self.combine(command, words),
-            (None, Some(command), [key, words @ ..]) => {
-                let mut draft = self.draft(key);
-                let answer = (command.run)(&mut draft, words);
-                let patch = draft.into_patch();
-                assert!(answer.is_ok() || patch.is_empty(), "a rejected command must not change the key");
-                self.accept(key, patch);
-                answer
+        match (find_multi_key(name), find(name), args) {
+            (Some(command), _, args) => self.run_multi_key(command, args),
+            (None, Some(command), [key, args @ ..]) => {
+                let mut write_set = self.write_set(key);
+                let reply = (command.run)(&mut write_set, args);
+                let patch = write_set.into_patch();
+                assert!(reply.is_ok() || patch.is_empty(), "a rejected command must not change the key");
+                self.commit(key, patch);
+                reply
             }
-            _ => Err(Refusal::text("ERR unknown command")),
+            _ => Err(CollectionError::text("ERR unknown command")),
         }
     }
 
-    fn combine(&mut self, command: ManyKeys, words: &[&[u8]]) -> Result<Answer, Refusal> {
-        let keys = (command.keys)(words)?;
-        let sources = words.get(keys.sources).unwrap_or_default();
-        let sources: Vec<Draft> = sources.iter().map(|key| self.draft(key)).collect();
-        let combined = (command.run)(&sources, words)?;
-        let destination = keys.destination.and_then(|at| words.get(at));
-        if let (Some(stored), Some(destination)) = (combined.store, destination) {
+    fn run_multi_key(
+        &mut self,
+        command: MultiKeyCommand,
+        args: &[&[u8]],
+    ) -> Result<CollectionReply, CollectionError> {
+        let keys = (command.keys)(args)?;
+        let sources = args.get(keys.sources).unwrap_or_default();
+        let sources: Vec<KeyWriteSet> = sources.iter().map(|key| self.write_set(key)).collect();
+        let result = (command.run)(&sources, args)?;
+        let destination = keys.destination.and_then(|at| args.get(at));
+        if let (Some(stored), Some(destination)) = (result.store, destination) {
             let mut patch = Patch::default();
             for (name, value) in &stored.elements {
-                patch.put(Place::named(stored.kind, name), name, value);
+                patch.put(ElementId::named(stored.kind, name), name, value);
             }
             self.keys.remove(*destination);
-            self.accept(destination, patch);
+            self.commit(destination, patch);
         }
-        Ok(combined.answer)
+        Ok(result.reply)
     }
 
-    fn accept(&mut self, key: &[u8], patch: Patch) {
+    fn commit(&mut self, key: &[u8], patch: Patch) {
         let (patch, version) = (patch.into_bytes(), Version { hlc: Hlc(self.clock), node: 1 });
         let elements = self.keys.entry(key.to_vec()).or_default();
         for element in Patch::read(&patch, version).unwrap_or_default() {
-            elements.put(element.place, version, element.content);
+            elements.put(element.id, version, element.content);
         }
     }
 }

@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use gyre_protocol::{MemoryBudget, Reply};
-use gyre_scripting::{Call, Code, Ended, Input, Interpreter, Source, Step};
+use gyre_scripting::{
+    Interpreter, ScriptCall, ScriptCode, ScriptInput, ScriptOutput, ScriptSource, ScriptStep,
+};
 use rustix::time::{ClockId, clock_gettime};
 
 /// Small, so that programs reach it quickly and allocations fail in many places.
@@ -31,12 +33,12 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let Some((mode, input)) = input.split_first() else { return };
     let text = if mode & 3 == 0 { program::from_tokens(input) } else { program::from_grammar(input) };
     let code = match mode >> 2 & 7 {
-        0 => Code::Function {
+        0 => ScriptCode::Function {
             library: library(b"redis.register_function('f', function(...)", &text, b"end)"),
             name: "f".into(),
         },
-        1 if mode & 3 == 0 => Code::Library(library(b"", &text, b"")),
-        _ => Code::Script(Source::new(&*text)),
+        1 if mode & 3 == 0 => ScriptCode::Library(library(b"", &text, b"")),
+        _ => ScriptCode::Script(ScriptSource::new(&*text)),
     };
     let is_printing = std::env::var_os("GYRE_FUZZ_PRINT").is_some();
     if is_printing {
@@ -46,57 +48,59 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let before = USED_BYTES.load(Relaxed);
     PEAK_BYTES.store(before, Relaxed);
     let budget = MemoryBudget::new(BUDGET_BYTES);
-    let interpreter = Interpreter::new("7.4.0", &budget).expect("Lua starts");
-    let call = Call { keys: vec![b"key".to_vec()], arguments: vec![input.to_vec()], ..Call::new(code) };
-    let Ended { interpreter, result, .. } = drive(interpreter, call);
+    let interpreter = Interpreter::new("7.4.0", &budget).expect("Lua must start");
+    let call =
+        ScriptCall { keys: vec![b"key".to_vec()], arguments: vec![input.to_vec()], ..ScriptCall::new(code) };
+    let ScriptOutput { interpreter, result, .. } = run_to_completion(interpreter, call);
     let peak = PEAK_BYTES.load(Relaxed) - before;
     assert!(peak <= BUDGET_BYTES + UNCOUNTED_BYTES_MAX, "the script allocated {peak} bytes");
-    assert_eq!(budget.used_bytes(), 0, "an idle interpreter draws on the budget");
+    assert_eq!(budget.used_bytes(), 0, "an idle interpreter must not use the budget");
     if is_printing {
         println!("=> {:.200}", format!("{result:?}"));
     }
 
     if let Some(interpreter) = interpreter {
-        let next = Call::new(Code::Script(Source::new(
+        let next = ScriptCall::new(ScriptCode::Script(ScriptSource::new(
             *b"return cjson.encode({#KEYS, ('a'):rep(2), #_G, #string})",
         )));
-        assert_eq!(drive(interpreter, next).result, Ok(Reply::text(r#"[0,"aa",0,0]"#)));
+        assert_eq!(run_to_completion(interpreter, next).result, Ok(Reply::text(r#"[0,"aa",0,0]"#)));
     }
 });
 
-fn library(before: &[u8], text: &[u8], after: &[u8]) -> Source {
-    Source::new([b"#!lua name=lib\n", before, b" ", text, b"\n", after].concat())
+fn library(before: &[u8], text: &[u8], after: &[u8]) -> ScriptSource {
+    ScriptSource::new([b"#!lua name=lib\n", before, b" ", text, b"\n", after].concat())
 }
 
-fn drive(interpreter: Interpreter, call: Call) -> Ended {
-    let mut running = interpreter.begin(call);
-    let (mut input, mut pauses, mut calls) = (Input::GoOn, 0, 0);
+fn run_to_completion(interpreter: Interpreter, call: ScriptCall) -> ScriptOutput {
+    let mut execution = interpreter.begin(call);
+    let (mut input, mut pauses, mut calls) = (ScriptInput::Continue, 0, 0);
     loop {
         let is_stopped = pauses >= PAUSES_MAX || calls >= CALLS_MAX;
-        let began = processor_time();
-        let step = running.resume(if is_stopped { Input::Stop("ERR killed".to_string()) } else { input });
-        let took = processor_time() - began;
-        assert!(took <= STEP_TIME_MAX, "a step took {took:?}");
+        let started = cpu_time();
+        let step =
+            execution.resume(if is_stopped { ScriptInput::Stop("ERR killed".to_string()) } else { input });
+        let elapsed = cpu_time() - started;
+        assert!(elapsed <= STEP_TIME_MAX, "a step took {elapsed:?}");
         input = match step {
-            Step::Done(ended) => return *ended,
-            Step::Call(words) => {
+            ScriptStep::Done(output) => return *output,
+            ScriptStep::Command(args) => {
                 assert!(!is_stopped, "a stopped script called a command");
                 calls += 1;
-                Input::Reply(reply(words, calls))
+                ScriptInput::Reply(reply(args, calls))
             }
-            Step::Pause => {
+            ScriptStep::Pause => {
                 pauses += 1;
                 assert!(pauses <= PAUSES_MAX + PAUSES_AFTER_STOP_MAX, "the script does not stop");
-                Input::GoOn
+                ScriptInput::Continue
             }
         };
     }
 }
 
 /// Replies of all shapes, made of the command's own arguments.
-fn reply(words: Vec<Vec<u8>>, calls: usize) -> Reply {
-    let kind = words.len() + calls;
-    let mut items = words.into_iter().map(Reply::Bulk);
+fn reply(args: Vec<Vec<u8>>, calls: usize) -> Reply {
+    let kind = args.len() + calls;
+    let mut items = args.into_iter().map(Reply::Bulk);
     match kind % 8 {
         0 => Reply::error("ERR failed"),
         1 => Reply::Array(items.collect()),
@@ -110,29 +114,29 @@ fn reply(words: Vec<Vec<u8>>, calls: usize) -> Reply {
 }
 
 /// Unlike the wall clock, this does not advance while other processes use the machine.
-fn processor_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("processor time is positive")
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().expect("CPU time is not negative")
 }
 
 static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts allocated bytes, Lua's included, and overwrites freed memory so that a use after free has an effect.
-struct Counting;
+struct CountingAllocator;
 
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
+static ALLOCATOR: CountingAllocator = CountingAllocator;
 
 /// Objects begin with their header, so overwriting more of a large block would only cost time.
 const POISONED_BYTES_MAX: usize = 4096;
 
 fn count(added: usize, removed: usize) {
-    let change = added.wrapping_sub(removed);
-    PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(change, Relaxed).wrapping_add(change), Relaxed);
+    let delta = added.wrapping_sub(removed);
+    PEAK_BYTES.fetch_max(USED_BYTES.fetch_add(delta, Relaxed).wrapping_add(delta), Relaxed);
 }
 
 // SAFETY: every call is passed on to `System` unchanged, and only memory that is about to be freed is overwritten.
-unsafe impl GlobalAlloc for Counting {
+unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size(), 0);
         unsafe { System.alloc(layout) }

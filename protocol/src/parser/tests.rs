@@ -33,7 +33,7 @@ fn arguments_are_slices_of_the_buffer() {
 }
 
 #[test]
-fn binary_arguments_and_long_lengths_are_taken_as_they_are() {
+fn long_binary_arguments_are_parsed_unchanged() {
     let value: Vec<u8> = (0..70_000_u32).map(|i| i.to_le_bytes()[0]).collect();
     let mut bytes = format!("*2\r\n$4\r\nECHO\r\n${}\r\n", value.len()).into_bytes();
     bytes.extend_from_slice(&value);
@@ -45,25 +45,25 @@ fn binary_arguments_and_long_lengths_are_taken_as_they_are() {
 fn inline_commands_end_at_a_line_feed_with_or_without_carriage_return() {
     assert_eq!(request(b"PING\r\nX"), (vec![b"PING".to_vec()], 6));
     assert_eq!(request(b"SET k \"a b\"\n"), (vec![b"SET".to_vec(), b"k".to_vec(), b"a b".to_vec()], 12));
-    assert_eq!(result(b"PING"), Ok(Parsed::Incomplete { wanted: 1 }));
+    assert_eq!(result(b"PING"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
 #[test]
-fn requests_that_ask_for_nothing_are_empty() {
+fn blank_lines_and_empty_arrays_are_empty_requests() {
     assert_eq!(result(b"\r\n"), Ok(Parsed::Empty { consumed: 2 }));
     assert_eq!(result(b"  \n"), Ok(Parsed::Empty { consumed: 3 }));
     assert_eq!(result(b"*0\r\n"), Ok(Parsed::Empty { consumed: 4 }));
     assert_eq!(result(b"*-1\r\n"), Ok(Parsed::Empty { consumed: 5 }));
-    assert_eq!(result(b""), Ok(Parsed::Incomplete { wanted: 1 }));
+    assert_eq!(result(b""), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
 #[test]
-fn an_incomplete_argument_says_how_much_is_missing() {
+fn an_incomplete_argument_reports_the_missing_bytes() {
     let mut parser = Parser::new();
     let header = b"*2\r\n$3\r\nGET\r\n$67108864\r\nab";
-    assert_eq!(parser.parse(header, &Limits::DEFAULT), Ok(Parsed::Incomplete { wanted: 67_108_864 }));
+    assert_eq!(parser.parse(header, &Limits::DEFAULT), Ok(Parsed::Incomplete { missing_bytes: 67_108_864 }));
     assert!(parser.stage != Stage::Start);
-    assert_eq!(result(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { wanted: 3 }));
+    assert_eq!(result(b"*2\r\n$3\r\nGE"), Ok(Parsed::Incomplete { missing_bytes: 3 }));
 }
 
 /// Parses `first`, overwrites it with `junk`, appends `rest`, and returns the result of parsing again.
@@ -74,20 +74,20 @@ fn after_overwriting(first: &[u8], junk: u8, rest: &[u8]) -> Result<Parsed, Prot
 }
 
 #[test]
-fn what_was_scanned_once_is_not_looked_at_again() {
+fn bytes_are_scanned_only_once() {
     assert_eq!(
         after_overwriting(b"*2\r\n$3\r\nGET\r\n$5\r\nab", b'?', b"cde\r\n"),
         Ok(Parsed::Request { consumed: 24 })
     );
     // Rescanning would find a line end in the overwritten bytes, and end the line too early.
-    assert_eq!(after_overwriting(b"SET k v", b'\n', b"w"), Ok(Parsed::Incomplete { wanted: 1 }));
-    assert_eq!(after_overwriting(b"*000000", b'\r', b"0"), Ok(Parsed::Incomplete { wanted: 1 }));
+    assert_eq!(after_overwriting(b"SET k v", b'\n', b"w"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
+    assert_eq!(after_overwriting(b"*000000", b'\r', b"0"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
     let argument = after_overwriting(b"*1\r\n", b'\r', b"$1\r\nx\r\n");
     assert_eq!(argument, Ok(Parsed::Request { consumed: 11 }));
 }
 
 #[test]
-fn a_parser_serves_one_request_after_the_other() {
+fn one_parser_handles_consecutive_requests() {
     let stream = b"*1\r\n$4\r\nPING\r\nECHO 'x y'\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n";
     let (mut parser, mut rest, mut seen) = (Parser::new(), &stream[..], Vec::new());
     while let Ok(Parsed::Request { consumed }) = parser.parse(rest, &Limits::DEFAULT) {
@@ -101,7 +101,7 @@ fn a_parser_serves_one_request_after_the_other() {
 }
 
 #[test]
-fn errors_are_in_the_words_of_redis() {
+fn error_messages_match_redis() {
     for (bytes, text) in [
         (&b"*x\r\n"[..], "invalid multibulk length"),
         (b"*3000000000\r\n", "invalid multibulk length"),
@@ -125,7 +125,7 @@ fn errors_are_in_the_words_of_redis() {
 }
 
 #[test]
-fn a_web_browser_is_told_apart_before_its_body_is_read() {
+fn an_http_request_is_detected_before_its_body_is_read() {
     for line in ["POST / HTTP/1.1\r\n", "Host: localhost:6379\r\n", "FLUSHALL / HTTP/1.1\r\n"] {
         assert_eq!(result(line.as_bytes()), Err(ProtocolError::Http), "{line}");
     }
@@ -134,27 +134,27 @@ fn a_web_browser_is_told_apart_before_its_body_is_read() {
 }
 
 #[test]
-fn lines_that_do_not_end_are_refused_at_64_kib() {
+fn unterminated_lines_are_rejected_at_64_kib() {
     let endless = |start: &[u8]| [start, &vec![b'1'; 64 << 10]].concat();
     assert_eq!(error(&endless(b"*")), "ERR Protocol error: too big mbulk count string");
     assert_eq!(error(&endless(b"*1\r\n$")), "ERR Protocol error: too big bulk count string");
     assert_eq!(error(&endless(b"x")), "ERR Protocol error: too big inline request");
-    assert_eq!(result(&vec![b'x'; 64 << 10]), Ok(Parsed::Incomplete { wanted: 1 }));
+    assert_eq!(result(&vec![b'x'; 64 << 10]), Ok(Parsed::Incomplete { missing_bytes: 1 }));
 }
 
 #[test]
-fn a_client_without_a_password_may_send_little() {
+fn unauthenticated_clients_have_lower_limits() {
     let error =
         |bytes: &[u8]| Parser::new().parse(bytes, &Limits::UNAUTHENTICATED).map_err(|e| e.to_string());
     assert_eq!(error(b"*11\r\n"), Err("ERR Protocol error: unauthenticated multibulk length".to_owned()));
-    assert_eq!(error(b"*10\r\n"), Ok(Parsed::Incomplete { wanted: 1 }));
+    assert_eq!(error(b"*10\r\n"), Ok(Parsed::Incomplete { missing_bytes: 1 }));
     assert_eq!(error(b"*1\r\n$16385\r\n"), Err("ERR Protocol error: unauthenticated bulk length".to_owned()));
-    assert_eq!(error(b"*1\r\n$16384\r\n"), Ok(Parsed::Incomplete { wanted: 16_386 }));
+    assert_eq!(error(b"*1\r\n$16384\r\n"), Ok(Parsed::Incomplete { missing_bytes: 16_386 }));
     assert_eq!(error(b"*2147483648\r\n"), Err("ERR Protocol error: invalid multibulk length".to_owned()));
 }
 
 #[test]
-fn the_request_as_a_whole_is_bounded() {
+fn the_total_request_size_is_limited() {
     let limits = Limits { request_bytes_max: 40, ..Limits::DEFAULT };
     let mut parser = Parser::new();
     assert_eq!(
@@ -164,7 +164,7 @@ fn the_request_as_a_whole_is_bounded() {
 }
 
 #[test]
-fn integers_have_one_spelling() {
+fn only_canonical_integers_are_accepted() {
     for (text, value) in [
         ("0", 0),
         ("7", 7),

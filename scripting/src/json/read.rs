@@ -2,10 +2,10 @@
 
 use mlua::{Lua, Value};
 
-use super::{LEVELS_MAX, Settings};
+use super::{DEPTH_MAX, Settings};
 use crate::memory::Buffer;
 use crate::meter::Work;
-use crate::native::Failure;
+use crate::native::NativeError;
 use crate::number;
 
 /// A number ends after this many bytes, which bounds the time for parsing it.
@@ -14,11 +14,11 @@ const NUMBER_BYTES_MAX: usize = 64 << 10;
 /// sees this text.
 const STOPPED: &str = "the script was stopped";
 
-pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, Failure> {
+pub(super) fn read(lua: &Lua, text: &[u8], settings: &Settings) -> Result<Value, NativeError> {
     if text.len() >= 2 && text.iter().take(2).any(|byte| *byte == 0) {
-        return Err(Failure::new("JSON parser does not support UTF-16 or UTF-32"));
+        return Err(NativeError::new("JSON parser does not support UTF-16 or UTF-32"));
     }
-    let mut reader = Reader { lua, text, at: 0, settings, levels: 0, work: Work::new() };
+    let mut reader = Reader { lua, text, at: 0, settings, depth: 0, work: Work::new() };
     let first = reader.next();
     let value = reader.value(first)?;
     match reader.next() {
@@ -32,35 +32,35 @@ enum Token {
     ObjectEnd,
     ArrayBegin,
     ArrayEnd,
-    Text(Buffer),
+    String(Buffer),
     Number(f64),
     Boolean(bool),
     Null,
     Colon,
     Comma,
     End,
-    Wrong(&'static str),
+    Invalid(&'static str),
 }
 
 /// A token and its start offset.
-type Found = (Token, usize);
+type PositionedToken = (Token, usize);
 
-fn unexpected(expected: &str, (token, at): &Found) -> Failure {
+fn unexpected(expected: &str, (token, at): &PositionedToken) -> NativeError {
     let found = match token {
         Token::ObjectBegin => "T_OBJ_BEGIN",
         Token::ObjectEnd => "T_OBJ_END",
         Token::ArrayBegin => "T_ARR_BEGIN",
         Token::ArrayEnd => "T_ARR_END",
-        Token::Text(_) => "T_STRING",
+        Token::String(_) => "T_STRING",
         Token::Number(_) => "T_NUMBER",
         Token::Boolean(_) => "T_BOOLEAN",
         Token::Null => "T_NULL",
         Token::Colon => "T_COLON",
         Token::Comma => "T_COMMA",
         Token::End => "T_END",
-        Token::Wrong(what) => what,
+        Token::Invalid(message) => message,
     };
-    Failure::new(format!("Expected {expected} but found {found} at character {}", at + 1))
+    NativeError::new(format!("Expected {expected} but found {found} at character {}", at + 1))
 }
 
 struct Reader<'a> {
@@ -68,7 +68,7 @@ struct Reader<'a> {
     text: &'a [u8],
     at: usize,
     settings: &'a Settings,
-    levels: i64,
+    depth: i64,
     work: Work,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Reader<'a> {
         self.text.get(self.at..).unwrap_or_default()
     }
 
-    fn next(&mut self) -> Found {
+    fn next(&mut self) -> PositionedToken {
         while matches!(self.byte(self.at), b' ' | b'\t' | b'\n' | b'\r') {
             self.work.charge(1);
             self.at += 1;
@@ -98,31 +98,31 @@ impl<'a> Reader<'a> {
             // An error inside a string is reported at its own offset, not at the start of the string.
             b'"' => {
                 return self
-                    .text_token()
-                    .map_or_else(|what| (Token::Wrong(what), self.at), |text| (text, at));
+                    .string_token()
+                    .map_or_else(|message| (Token::Invalid(message), self.at), |text| (text, at));
             }
-            _ => return (self.word(), at),
+            _ => return (self.literal(), at),
         };
         self.at += 1;
         (single, at)
     }
 
-    fn word(&mut self) -> Token {
-        for (word, token) in
+    fn literal(&mut self) -> Token {
+        for (literal, token) in
             [(&b"true"[..], Token::Boolean(true)), (b"false", Token::Boolean(false)), (b"null", Token::Null)]
         {
-            if self.rest().starts_with(word) {
-                self.at += word.len();
+            if self.rest().starts_with(literal) {
+                self.at += literal.len();
                 return token;
             }
         }
         let is_plain = matches!(self.byte(self.at), b'-' | b'0'..=b'9');
         let is_invalid = self.is_invalid_number();
         if !(is_plain || is_invalid && self.settings.decodes_invalid) {
-            return Token::Wrong("invalid token");
+            return Token::Invalid("invalid token");
         }
         if is_invalid && !self.settings.decodes_invalid {
-            return Token::Wrong("invalid number");
+            return Token::Invalid("invalid number");
         }
         match number::read(self.rest().get(..NUMBER_BYTES_MAX).unwrap_or(self.rest())) {
             Some((number, length)) => {
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
                 self.at += length;
                 Token::Number(number)
             }
-            None => Token::Wrong("invalid number"),
+            None => Token::Invalid("invalid number"),
         }
     }
 
@@ -143,25 +143,27 @@ impl<'a> Reader<'a> {
             _ if rest.starts_with(b"+") => true,
             [b'0', b'x' | b'X' | b'0'..=b'9', ..] => true,
             [b'0'..=b'9', ..] => false,
-            _ => digits
-                .get(..3)
-                .is_some_and(|word| word.eq_ignore_ascii_case(b"inf") || word.eq_ignore_ascii_case(b"nan")),
+            _ => digits.get(..3).is_some_and(|literal| {
+                literal.eq_ignore_ascii_case(b"inf") || literal.eq_ignore_ascii_case(b"nan")
+            }),
         }
     }
 
-    fn text_token(&mut self) -> Result<Token, &'static str> {
+    fn string_token(&mut self) -> Result<Token, &'static str> {
         let mut text = Buffer::default();
         self.at += 1;
         loop {
             // Copy a run of unescaped bytes at once.
-            let plain =
-                self.work.span(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0)).or(Err(STOPPED))?;
+            let plain = self
+                .work
+                .prefix_len(self.rest(), |byte| !matches!(byte, b'"' | b'\\' | 0))
+                .or(Err(STOPPED))?;
             text.extend(self.rest().get(..plain).unwrap_or_default()).or(Err(STOPPED))?;
             self.at += plain;
             match self.byte(self.at) {
                 b'"' => {
                     self.at += 1;
-                    return Ok(Token::Text(text));
+                    return Ok(Token::String(text));
                 }
                 0 => return Err("unexpected end of string"),
                 _ => {}
@@ -209,10 +211,10 @@ impl<'a> Reader<'a> {
         char::from_u32(code).map(|character| (character.to_string().into_bytes(), length))
     }
 
-    fn value(&mut self, found: Found) -> Result<Value, Failure> {
-        self.work.add(20)?;
+    fn value(&mut self, found: PositionedToken) -> Result<Value, NativeError> {
+        self.work.charge_checked(20)?;
         Ok(match found {
-            (Token::Text(text), _) => Value::String(self.lua.create_string(&*text)?),
+            (Token::String(text), _) => Value::String(self.lua.create_string(&*text)?),
             (Token::Number(number), _) => Value::Number(number),
             (Token::Boolean(value), _) => Value::Boolean(value),
             (Token::Null, _) => Value::NULL,
@@ -222,21 +224,21 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn object(&mut self) -> Result<Value, Failure> {
+    fn object(&mut self) -> Result<Value, NativeError> {
         self.descend()?;
         let table = self.lua.create_table()?;
         let mut found = self.next();
         if !matches!(found.0, Token::ObjectEnd) {
             loop {
-                let (Token::Text(key), _) = found else {
+                let (Token::String(key), _) = found else {
                     return Err(unexpected("object key string", &found));
                 };
                 let colon = self.next();
                 if !matches!(colon.0, Token::Colon) {
                     return Err(unexpected("colon", &colon));
                 }
-                let begin = self.next();
-                let value = self.value(begin)?;
+                let first_token = self.next();
+                let value = self.value(first_token)?;
                 table.raw_set(self.lua.create_string(&*key)?, value)?;
                 match self.next() {
                     (Token::ObjectEnd, _) => break,
@@ -245,11 +247,11 @@ impl<'a> Reader<'a> {
                 }
             }
         }
-        self.levels -= 1;
+        self.depth -= 1;
         Ok(Value::Table(table))
     }
 
-    fn array(&mut self) -> Result<Value, Failure> {
+    fn array(&mut self) -> Result<Value, NativeError> {
         self.descend()?;
         let table = self.lua.create_table()?;
         let mut found = self.next();
@@ -264,16 +266,16 @@ impl<'a> Reader<'a> {
                 }
             }
         }
-        self.levels -= 1;
+        self.depth -= 1;
         Ok(Value::Table(table))
     }
 
-    fn descend(&mut self) -> Result<(), Failure> {
-        self.levels += 1;
-        if self.levels > self.settings.decode_levels_max.min(LEVELS_MAX) {
-            return Err(Failure::new(format!(
+    fn descend(&mut self) -> Result<(), NativeError> {
+        self.depth += 1;
+        if self.depth > self.settings.decode_depth_max.min(DEPTH_MAX) {
+            return Err(NativeError::new(format!(
                 "Found too many nested data structures ({}) at character {}",
-                self.levels, self.at
+                self.depth, self.at
             )));
         }
         Ok(())

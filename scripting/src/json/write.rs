@@ -2,14 +2,14 @@
 
 use mlua::{Table, Value};
 
-use super::{Invalid, LEVELS_MAX, Settings};
+use super::{DEPTH_MAX, InvalidNumbers, Settings};
 use crate::memory::Buffer;
 use crate::meter::Work;
-use crate::native::{Failure, kind_of};
+use crate::native::{NativeError, type_name};
 use crate::number;
 
-pub(super) fn write(value: &Value, settings: &Settings) -> Result<Buffer, Failure> {
-    let mut writer = Writer { out: Buffer::default(), settings, levels: 0, work: Work::new() };
+pub(super) fn write(value: &Value, settings: &Settings) -> Result<Buffer, NativeError> {
+    let mut writer = Writer { out: Buffer::default(), settings, depth: 0, work: Work::new() };
     writer.value(value)?;
     Ok(writer.out)
 }
@@ -17,17 +17,17 @@ pub(super) fn write(value: &Value, settings: &Settings) -> Result<Buffer, Failur
 struct Writer<'a> {
     out: Buffer,
     settings: &'a Settings,
-    levels: i64,
+    depth: i64,
     work: Work,
 }
 
-fn refusal(value: &Value, reason: &str) -> Failure {
-    Failure::new(format!("Cannot serialise {}: {reason}", kind_of(value)))
+fn serialize_error(value: &Value, reason: &str) -> NativeError {
+    NativeError::new(format!("Cannot serialise {}: {reason}", type_name(value)))
 }
 
 impl Writer<'_> {
-    fn value(&mut self, value: &Value) -> Result<(), Failure> {
-        self.work.add(20)?;
+    fn value(&mut self, value: &Value) -> Result<(), NativeError> {
+        self.work.charge_checked(20)?;
         match value {
             Value::String(text) => self.text(&text.as_bytes())?,
             Value::Integer(_) | Value::Number(_) => self.number(value)?,
@@ -35,29 +35,29 @@ impl Writer<'_> {
             Value::Nil => self.out.extend(b"null")?,
             value if value.is_null() => self.out.extend(b"null")?,
             Value::Table(table) => {
-                self.levels += 1;
-                if self.levels > self.settings.encode_levels_max.min(LEVELS_MAX) {
-                    return Err(Failure::new(format!(
+                self.depth += 1;
+                if self.depth > self.settings.encode_depth_max.min(DEPTH_MAX) {
+                    return Err(NativeError::new(format!(
                         "Cannot serialise, excessive nesting ({})",
-                        self.levels
+                        self.depth
                     )));
                 }
                 match self.array_length(table)? {
                     Some(length) if length > 0 => self.array(table, length)?,
                     _ => self.object(table)?,
                 }
-                self.levels -= 1;
+                self.depth -= 1;
             }
-            other => return Err(refusal(other, "type not supported")),
+            other => return Err(serialize_error(other, "type not supported")),
         }
         Ok(())
     }
 
     /// The largest index, if all keys are positive integers.
-    fn array_length(&mut self, table: &Table) -> Result<Option<i64>, Failure> {
+    fn array_length(&mut self, table: &Table) -> Result<Option<i64>, NativeError> {
         let (mut largest, mut items) = (0, 0_i64);
         for pair in table.pairs::<Value, Value>() {
-            self.work.add(10)?;
+            self.work.charge_checked(10)?;
             let index = match pair?.0 {
                 Value::Integer(index) => index,
                 // An integral value outside the range of Lua integers.
@@ -73,14 +73,14 @@ impl Writer<'_> {
         let Settings { sparse_ratio, sparse_safe, converts_sparse, .. } = *self.settings;
         if sparse_ratio > 0 && largest > items.saturating_mul(sparse_ratio) && largest > sparse_safe {
             if !converts_sparse {
-                return Err(refusal(&Value::Table(table.clone()), "excessively sparse array"));
+                return Err(serialize_error(&Value::Table(table.clone()), "excessively sparse array"));
             }
             return Ok(None);
         }
         Ok(Some(largest))
     }
 
-    fn array(&mut self, table: &Table, length: i64) -> Result<(), Failure> {
+    fn array(&mut self, table: &Table, length: i64) -> Result<(), NativeError> {
         self.out.push(b'[')?;
         for index in 1..=length {
             if index > 1 {
@@ -92,7 +92,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn object(&mut self, table: &Table) -> Result<(), Failure> {
+    fn object(&mut self, table: &Table) -> Result<(), NativeError> {
         self.out.push(b'{')?;
         let mut is_first = true;
         for pair in table.pairs::<Value, Value>() {
@@ -108,7 +108,7 @@ impl Writer<'_> {
                     self.number(&key)?;
                     self.out.push(b'"')?;
                 }
-                other => return Err(refusal(other, "table key must be a number or string")),
+                other => return Err(serialize_error(other, "table key must be a number or string")),
             }
             self.out.push(b':')?;
             self.value(&value)?;
@@ -117,7 +117,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn number(&mut self, value: &Value) -> Result<(), Failure> {
+    fn number(&mut self, value: &Value) -> Result<(), NativeError> {
         let number = match value {
             Value::Integer(number) => number::from_integer(*number),
             Value::Number(number) => *number,
@@ -125,34 +125,34 @@ impl Writer<'_> {
         };
         if !number.is_finite() {
             match self.settings.encode_invalid {
-                Invalid::Error => return Err(refusal(value, "must not be NaN or Inf")),
-                Invalid::Written if number.is_nan() => {
+                InvalidNumbers::Error => return Err(serialize_error(value, "must not be NaN or Inf")),
+                InvalidNumbers::Literal if number.is_nan() => {
                     self.out.extend(b"nan")?;
                     return Ok(());
                 }
-                Invalid::Written => {}
-                Invalid::Null => {
+                InvalidNumbers::Literal => {}
+                InvalidNumbers::Null => {
                     self.out.extend(b"null")?;
                     return Ok(());
                 }
             }
         }
-        let digits = usize::try_from(self.settings.digits).unwrap_or(14);
+        let digits = usize::try_from(self.settings.precision).unwrap_or(14);
         self.out.extend(number::format(number, digits).as_bytes())?;
         Ok(())
     }
 
-    fn text(&mut self, text: &[u8]) -> Result<(), Failure> {
+    fn text(&mut self, text: &[u8]) -> Result<(), NativeError> {
         self.out.push(b'"')?;
         let mut rest = text;
         loop {
             // Copy a run of bytes that need no escaping at once.
             let is_special = |byte: u8| matches!(byte, b'"' | b'\\' | b'/' | 0..0x20 | 0x7f);
-            let plain = self.work.span(rest, |byte| !is_special(byte))?;
+            let plain = self.work.prefix_len(rest, |byte| !is_special(byte))?;
             let (copied, other) = rest.split_at(plain);
             self.out.extend(copied)?;
-            let Some((byte, behind)) = other.split_first() else { break };
-            rest = behind;
+            let Some((byte, after)) = other.split_first() else { break };
+            rest = after;
             self.work.charge(10);
             match byte {
                 b'"' | b'\\' | b'/' => self.out.extend(&[b'\\', *byte])?,

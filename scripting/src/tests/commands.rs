@@ -6,33 +6,33 @@ use crate::ACL_CHECK;
 use crate::testing::{error, eval, eval_with, interpreter, run, script, text};
 
 #[test]
-fn commands_get_texts_and_numbers_as_redis_writes_them() {
+fn command_arguments_are_formatted_as_in_redis() {
     let mut calls = Vec::new();
     let text = "redis.call('x', KEYS[1], ARGV[1], 1, -2.0, 0.1, 1e20, 2^53, 12345678901234567, 'a\\0b')";
-    run(interpreter(), script(text), |words| {
-        calls.push(words);
+    run(interpreter(), script(text), |args| {
+        calls.push(args);
         Reply::Ok
     });
-    let words: Vec<_> = calls[0].iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+    let args: Vec<_> = calls[0].iter().map(|arg| String::from_utf8_lossy(arg).into_owned()).collect();
     let numbers = ["1", "-2", "0.10000000000000001", "1e+20", "9007199254740992", "12345678901234568"];
-    assert_eq!(words[..3], ["x", "key", "argument"]);
-    assert_eq!(words[3..9], numbers);
-    assert_eq!(words[9], "a\0b");
+    assert_eq!(args[..3], ["x", "key", "argument"]);
+    assert_eq!(args[3..9], numbers);
+    assert_eq!(args[9], "a\0b");
 }
 
 #[test]
-fn a_command_may_have_thousands_of_words() {
+fn a_command_may_have_thousands_of_arguments() {
     let text =
         "local t = {} for i = 1, 7500 do t[i] = 'value' .. i end return redis.call('rpush', unpack(t))";
-    let ended = run(interpreter(), script(text), |words| Reply::count(words.len()));
-    assert_eq!(ended.result, Ok(Reply::Integer(7501)));
+    let output = run(interpreter(), script(text), |args| Reply::count(args.len()));
+    assert_eq!(output.result, Ok(Reply::Integer(7501)));
     let text = "local t = {} for i = 1, 7999 do t[i] = i end return redis.call('rpush', unpack(t))";
-    let ended = run(ended.interpreter.unwrap(), script(text), |words| Reply::count(words.len()));
-    assert_eq!(ended.result, Ok(Reply::Integer(8000)));
+    let output = run(output.interpreter.unwrap(), script(text), |args| Reply::count(args.len()));
+    assert_eq!(output.result, Ok(Reply::Integer(8000)));
 }
 
 #[test]
-fn a_call_without_proper_words_is_an_error() {
+fn a_call_with_invalid_arguments_is_an_error() {
     for (call, expected) in [
         ("redis.call()", "ERR Please specify at least one argument for this redis lib call"),
         ("redis.call({})", "ERR Lua redis lib command arguments must be strings or integers"),
@@ -45,23 +45,23 @@ fn a_call_without_proper_words_is_an_error() {
 }
 
 #[test]
-fn errors_of_commands_are_raised_or_returned() {
-    let wrong = Reply::error("WRONGTYPE Operation against a key");
-    let raised = eval_with("local x = 1\nreturn redis.call('get')", &wrong).unwrap_err();
-    let (text, place) = raised.split_once(" script: ").unwrap();
+fn command_errors_are_raised_by_call_and_returned_by_pcall() {
+    let wrong_type = Reply::error("WRONGTYPE Operation against a key");
+    let raised = eval_with("local x = 1\nreturn redis.call('get')", &wrong_type).unwrap_err();
+    let (text, location) = raised.split_once(" script: ").unwrap();
     assert_eq!(text, "WRONGTYPE Operation against a key");
-    assert!(place.len() > 40 && place.ends_with(", on @user_script:2."), "{place}");
-    assert_eq!(eval_with("return redis.pcall('get')", &wrong), Ok(wrong.clone()));
+    assert!(location.len() > 40 && location.ends_with(", on @user_script:2."), "{location}");
+    assert_eq!(eval_with("return redis.pcall('get')", &wrong_type), Ok(wrong_type.clone()));
     assert_eq!(
-        eval_with("local done, text = pcall(redis.call, 'get') return text", &wrong),
+        eval_with("local done, text = pcall(redis.call, 'get') return text", &wrong_type),
         Ok(Reply::text("WRONGTYPE Operation against a key"))
     );
 }
 
 #[test]
-fn replies_become_values_by_the_protocol_that_is_set() {
+fn replies_convert_to_lua_values_according_to_the_resp_version() {
     let one = || Reply::text("1");
-    for (reply, two, three) in [
+    for (reply, resp2, resp3) in [
         (Reply::Ok, r#"{"ok":"OK"}"#, r#"{"ok":"OK"}"#),
         (Reply::Integer(-5), "-5", "-5"),
         (Reply::Null, "false", "null"),
@@ -75,7 +75,7 @@ fn replies_become_values_by_the_protocol_that_is_set() {
         (Reply::BigNumber("12".to_string()), r#""12""#, r#"{"big_number":"12"}"#),
         (Reply::Pairs(vec![(one(), Reply::Double(1.0))]), r#"["1","1"]"#, r#"[["1",{"double":1}]]"#),
     ] {
-        for (resp, expected) in [(2, two), (3, three)] {
+        for (resp, expected) in [(2, resp2), (3, resp3)] {
             let text = format!("redis.setresp({resp}) return cjson.encode(redis.call('x'))");
             assert_eq!(eval_with(&text, &reply), Ok(Reply::text(expected)), "{reply:?}");
         }
@@ -86,7 +86,7 @@ fn replies_become_values_by_the_protocol_that_is_set() {
 }
 
 #[test]
-fn values_become_replies() {
+fn lua_values_convert_to_replies() {
     for (value, expected) in [
         ("3.99", Reply::Integer(3)),
         ("'text'", Reply::text("text")),
@@ -117,28 +117,28 @@ fn values_become_replies() {
 }
 
 #[test]
-fn a_table_within_itself_gives_a_reply_of_bounded_depth() {
+fn a_cyclic_table_gives_a_reply_of_bounded_depth() {
     let mut reply = eval("local a = {} local b = {a} a[1] = b return a").unwrap();
-    let mut levels = 0;
+    let mut depth = 0;
     while let Reply::Array(mut items) = reply {
-        levels += 1;
+        depth += 1;
         reply = items.remove(0);
     }
-    assert_eq!((levels, reply), (1000, Reply::error("ERR reached lua stack limit")));
+    assert_eq!((depth, reply), (1000, Reply::error("ERR reached lua stack limit")));
 }
 
 #[test]
-fn a_reply_that_would_not_end_is_refused() {
+fn an_oversized_reply_is_rejected() {
     let too_large = Err("ERR the reply of the script is too large".to_string());
     assert_eq!(eval("local t = {} for i = 1, 60 do t = {t, t} end return t"), too_large);
-    let problem = eval("local s = ('x'):rep(1e8) return {s, s, s, s, s, s, s}").unwrap_err();
-    assert!(problem.contains("result of the script exceed 256 MiB"), "{problem}");
+    let message = eval("local s = ('x'):rep(1e8) return {s, s, s, s, s, s, s}").unwrap_err();
+    assert!(message.contains("result of the script exceed 256 MiB"), "{message}");
 }
 
 #[test]
-fn whether_the_user_may_do_something_its_caller_is_asked() {
-    let ask = |asked: &str| {
-        run(interpreter(), script(asked), |words| match words[..] {
+fn acl_checks_are_delegated_to_the_caller() {
+    let evaluate = |source: &str| {
+        run(interpreter(), script(source), |args| match args[..] {
             [ref name, ref command] if name == ACL_CHECK && command == b"get" => Reply::Integer(1),
             [ref name, ref command, _] if name == ACL_CHECK && command == b"set" => Reply::Null,
             _ => Reply::error("ERR Invalid command"),
@@ -146,15 +146,17 @@ fn whether_the_user_may_do_something_its_caller_is_asked() {
         .result
     };
     let both = "return {redis.acl_check_cmd('get'), tostring(redis.acl_check_cmd('set', 1))}";
-    assert_eq!(ask(both), Ok(Reply::Array(vec![Reply::Integer(1), Reply::bulk("false")])));
-    assert!(ask("return redis.acl_check_cmd('foo')").unwrap_err().contains("ERR Invalid command"));
+    assert_eq!(evaluate(both), Ok(Reply::Array(vec![Reply::Integer(1), Reply::bulk("false")])));
+    assert!(evaluate("return redis.acl_check_cmd('foo')").unwrap_err().contains("ERR Invalid command"));
     assert!(
-        ask("return redis.acl_check_cmd()").unwrap_err().contains("Please specify at least one argument")
+        evaluate("return redis.acl_check_cmd()")
+            .unwrap_err()
+            .contains("Please specify at least one argument")
     );
 }
 
 #[test]
-fn the_other_functions_answer_as_in_redis() {
+fn helper_functions_behave_as_in_redis() {
     assert_eq!(text("return redis.sha1hex('Pizza & Mandolino')"), "74822d82031af7493c20eefa13bd07ec4fada82f");
     assert_eq!(text("return redis.REDIS_VERSION .. ' ' .. redis.REDIS_VERSION_NUM"), "7.4.0 459776");
     assert_eq!(text("return tostring(server == redis and redis.replicate_commands())"), "true");
@@ -177,7 +179,7 @@ fn the_other_functions_answer_as_in_redis() {
 }
 
 #[test]
-fn raised_values_are_told_with_their_place() {
+fn raised_errors_include_their_source_location() {
     for (raised, expected) in [
         ("error('text')", "ERR user_script:1: text"),
         ("error({err = 'MY text'})", "MY text"),

@@ -2,39 +2,42 @@
 
 use gyre_protocol::Reply;
 
-use crate::shebang::Flags;
+use crate::shebang::ScriptFlags;
 use crate::testing::{interpreter, run};
-use crate::{Call, Code, Ended, Function, Source};
+use crate::{FunctionInfo, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
 
-fn load(text: &str) -> Ended {
-    run(interpreter(), Call::new(Code::Library(Source::new(text.as_bytes()))), |words| panic!("{words:?}"))
+fn load(text: &str) -> ScriptOutput {
+    run(interpreter(), ScriptCall::new(ScriptCode::Library(ScriptSource::new(text.as_bytes()))), |command| {
+        panic!("{command:?}")
+    })
 }
 
-fn problem(code: &str) -> String {
+fn load_error(code: &str) -> String {
     load(&format!("#!lua name=lib\n{code}")).result.unwrap_err()
 }
 
 #[test]
-fn a_library_tells_its_functions() {
-    let ended = load(
+fn loading_a_library_returns_its_functions() {
+    let output = load(
         "#!lua name=lib
         redis.register_function('simple', function() end)
         redis.register_function{
             FUNCTION_NAME = 'full', callback = function() end, description = 'what it does', flags = {'no-writes', 'ALLOW-OOM'}
         }",
     );
-    assert_eq!(ended.result, Ok(Reply::Ok));
-    let full = Function {
+    assert_eq!(output.result, Ok(Reply::Ok));
+    let full = FunctionInfo {
         name: "full".to_string(),
         description: Some("what it does".to_string()),
-        flags: Flags::NO_WRITES.with(Flags::ALLOW_OOM),
+        flags: ScriptFlags::NO_WRITES.with(ScriptFlags::ALLOW_OOM),
     };
-    let simple = Function { name: "simple".to_string(), description: None, flags: Flags::default() };
-    assert_eq!(ended.functions, [full, simple]);
+    let simple =
+        FunctionInfo { name: "simple".to_string(), description: None, flags: ScriptFlags::default() };
+    assert_eq!(output.functions, [full, simple]);
 }
 
 #[test]
-fn errors_of_loading_are_those_of_redis() {
+fn load_errors_match_redis() {
     for (code, expected) in [
         ("", "ERR No functions registered"),
         ("x x", "ERR Error compiling function: user_function:2: '=' expected near 'x'"),
@@ -79,7 +82,7 @@ fn errors_of_loading_are_those_of_redis() {
         ("math.random()", "attempted to access nonexistent global variable 'math'"),
         ("x = 1", "Attempt to modify a readonly table"),
     ] {
-        assert!(problem(code).ends_with(expected), "{code}: {}", problem(code));
+        assert!(load_error(code).ends_with(expected), "{code}: {}", load_error(code));
     }
     assert_eq!(load("return 1").result, Err("ERR Missing library metadata".to_string()));
 }
@@ -98,18 +101,19 @@ const LIBRARY: &str = "#!lua name=lib
     redis.register_function('globals', function() return KEYS end)";
 
 fn call(name: &str) -> Result<Reply, String> {
-    let library = Source::new(LIBRARY.as_bytes());
-    let call = Call {
+    let library = ScriptSource::new(LIBRARY.as_bytes());
+    let call = ScriptCall {
         keys: vec![b"k".to_vec()],
         arguments: vec![b"a".to_vec()],
-        ..Call::new(Code::Function { library, name: name.to_string() })
+        ..ScriptCall::new(ScriptCode::Function { library, name: name.to_string() })
     };
-    let answer =
-        |words: Vec<Vec<u8>>| if words == [b"bad"] { Reply::error("ERR bad") } else { Reply::simple("PONG") };
-    let ended = run(interpreter(), call.clone(), answer);
-    let again = run(ended.interpreter.unwrap(), call, answer);
-    assert_eq!(ended.result, again.result, "no state may survive a call");
-    ended.result
+    let handle_command = |command: Vec<Vec<u8>>| {
+        if command == [b"bad"] { Reply::error("ERR bad") } else { Reply::simple("PONG") }
+    };
+    let output = run(interpreter(), call.clone(), handle_command);
+    let second = run(output.interpreter.unwrap(), call, handle_command);
+    assert_eq!(output.result, second.result, "no state may survive a call");
+    output.result
 }
 
 #[test]
@@ -119,7 +123,7 @@ fn a_function_gets_its_keys_and_arguments_and_calls_commands() {
 }
 
 #[test]
-fn errors_of_functions_tell_the_function() {
+fn function_errors_name_the_function() {
     assert_eq!(call("bad"), Err("ERR bad script: bad, on @user_function:7.".to_string()));
     assert!(call("nosuch").unwrap_err().starts_with("ERR Function not found"));
     assert!(call("nested").unwrap_err().contains("attempt to call field 'register_function' (a nil value)"));

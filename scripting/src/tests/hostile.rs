@@ -36,13 +36,13 @@ fn exhausting_the_memory_is_an_error_and_ends_the_interpreter() {
         "local s = 'x' while true do s = s .. s end",
         "local t = {} for i = 1, 1e9 do t[i] = {i} end",
     ] {
-        let ended = run(interpreter(), script(text), |_| Reply::Null);
+        let output = run(interpreter(), script(text), |_| Reply::Null);
         assert!(
-            ended.result.as_ref().is_err_and(|text| text.contains("not enough memory")),
+            output.result.as_ref().is_err_and(|text| text.contains("not enough memory")),
             "{:?}",
-            ended.result
+            output.result
         );
-        assert!(ended.interpreter.is_none());
+        assert!(output.interpreter.is_none());
     }
     for text in [
         "return ('x'):rep(2^40)",
@@ -59,14 +59,14 @@ fn exhausting_the_memory_is_an_error_and_ends_the_interpreter() {
 fn garbage_of_one_script_does_not_fill_the_memory_of_the_next() {
     let mut interpreter = interpreter();
     for _ in 0..10 {
-        let ended = run(interpreter, script("local s = ('x'):rep(1e8) return #s"), |_| Reply::Null);
-        assert_eq!(ended.result, Ok(Reply::Integer(100_000_000)));
-        interpreter = ended.interpreter.unwrap();
+        let output = run(interpreter, script("local s = ('x'):rep(1e8) return #s"), |_| Reply::Null);
+        assert_eq!(output.result, Ok(Reply::Integer(100_000_000)));
+        interpreter = output.interpreter.unwrap();
     }
 }
 
 #[test]
-fn deep_data_is_an_error() {
+fn deeply_nested_data_is_an_error() {
     for text in [
         "cjson.decode_max_depth(2^31 - 1) cjson.decode(('['):rep(1e6))",
         "cjson.decode_max_depth(2^31 - 1) cjson.decode(('{\"a\":'):rep(1e6))",
@@ -82,7 +82,7 @@ fn deep_data_is_an_error() {
 }
 
 #[test]
-fn deep_data_at_the_end_of_a_deep_stack_is_an_error() {
+fn deeply_nested_data_on_a_deep_call_stack_is_an_error() {
     let text = "
         cjson.decode_max_depth(1e6)
         local function f(n)
@@ -97,19 +97,19 @@ fn deep_data_at_the_end_of_a_deep_stack_is_an_error() {
 proptest! {
     #[test]
     fn any_text_gives_a_result_or_an_error(text in "\\PC{0,40}") {
-        let ended = run(interpreter(), script(&text), |_| Reply::Null);
-        prop_assert!(ended.interpreter.is_some());
+        let output = run(interpreter(), script(&text), |_| Reply::Null);
+        prop_assert!(output.interpreter.is_some());
     }
 
     #[test]
-    fn any_words_of_lua_give_a_result_or_an_error(
-        words in proptest::collection::vec(proptest::sample::select(vec![
+    fn any_sequence_of_lua_tokens_gives_a_result_or_an_error(
+        tokens in proptest::collection::vec(proptest::sample::select(vec![
             "local", "x", "=", "1", "return", "end", "function", "(", ")", "{", "}", "if", "then", "for", "in", "do", ",",
             "pairs", "redis", ".", "call", "'a'", "..", "[", "]", "nil", "not", "-", "#", "%", "string", "error", "pcall",
             "unpack", "setmetatable", "_G", "coroutine", "wrap", "~=", "and", "or", "...", ":", "rep", "\n",
         ]), 0..30)
     ) {
-        let ended = run(interpreter(), script(&words.join(" ")), |_| Reply::Null);
-        prop_assert!(ended.interpreter.is_some());
+        let output = run(interpreter(), script(&tokens.join(" ")), |_| Reply::Null);
+        prop_assert!(output.interpreter.is_some());
     }
 }

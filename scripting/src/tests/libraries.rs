@@ -6,10 +6,10 @@ use mlua::Lua;
 use proptest::prelude::{Just, Strategy, any, prop_assert_eq, prop_oneof, proptest};
 
 use crate::testing::{error, eval, interpreter, run, script, text};
-use crate::{Call, Code, Source};
+use crate::{ScriptCall, ScriptCode, ScriptSource};
 
 #[test]
-fn results_are_those_of_redis() {
+fn results_match_redis() {
     for (value, expected) in [
         ("cjson.encode({1, 2, 3, {a = 1}})", r#"[1,2,3,{"a":1}]"#),
         (
@@ -38,7 +38,7 @@ fn results_are_those_of_redis() {
 }
 
 #[test]
-fn errors_are_those_of_redis() {
+fn errors_match_redis() {
     for (call, expected) in [
         ("cjson.encode(1/0)", "Cannot serialise number: must not be NaN or Inf"),
         ("cjson.encode(tostring)", "Cannot serialise function: type not supported"),
@@ -63,13 +63,13 @@ fn errors_are_those_of_redis() {
 }
 
 #[test]
-fn settings_of_cjson_end_with_the_script() {
-    let ended =
+fn cjson_settings_are_reset_for_each_script() {
+    let output =
         run(interpreter(), script("cjson.encode_number_precision(3) return cjson.encode(1.23456)"), |_| {
             Reply::Null
         });
-    assert_eq!(ended.result, Ok(Reply::text("1.23")));
-    let next = run(ended.interpreter.unwrap(), script("return cjson.encode(1.23456)"), |_| Reply::Null);
+    assert_eq!(output.result, Ok(Reply::text("1.23")));
+    let next = run(output.interpreter.unwrap(), script("return cjson.encode(1.23456)"), |_| Reply::Null);
     assert_eq!(next.result, Ok(Reply::text("1.23456")));
 }
 
@@ -94,7 +94,7 @@ fn values() -> impl Strategy<Value = String> {
     })
 }
 
-const SAME: &str = "
+const DEEP_EQUAL: &str = "
     local function same(a, b)
       if type(a) ~= 'table' or type(b) ~= 'table' then return a == b end
       for k, v in pairs(a) do if not same(v, b[k]) then return false end end
@@ -105,16 +105,16 @@ const SAME: &str = "
 
 proptest! {
     #[test]
-    fn what_is_encoded_is_decoded_to_the_same(value in values()) {
+    fn values_round_trip_through_cjson_and_cmsgpack(value in values()) {
         let text = format!(
-            "{SAME}{value} return {{same(value, cjson.decode(cjson.encode(value))), same(value, cmsgpack.unpack(cmsgpack.pack(value)))}}"
+            "{DEEP_EQUAL}{value} return {{same(value, cjson.decode(cjson.encode(value))), same(value, cmsgpack.unpack(cmsgpack.pack(value)))}}"
         );
         prop_assert_eq!(eval(&text), Ok(Reply::Array(vec![Reply::Integer(1), Reply::Integer(1)])));
     }
 
     #[test]
-    fn no_bytes_and_formats_do_harm(bytes in proptest::collection::vec(any::<u8>(), 0..60), format in "[<>!0-9bBhHlLTfdsxci ]{0,12}") {
-        let mut call = Call::new(Code::Script(Source::new(*b"
+    fn arbitrary_bytes_and_formats_never_crash_the_interpreter(bytes in proptest::collection::vec(any::<u8>(), 0..60), format in "[<>!0-9bBhHlLTfdsxci ]{0,12}") {
+        let mut call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(*b"
             pcall(cjson.decode, ARGV[1]) pcall(cmsgpack.unpack, ARGV[1]) pcall(struct.unpack, ARGV[2], ARGV[1])
             pcall(struct.pack, ARGV[2], 1, 2, 3, 4) pcall(struct.size, ARGV[2]) pcall(loadstring, ARGV[1])
             return 1")));
@@ -123,7 +123,7 @@ proptest! {
     }
 
     #[test]
-    fn patterns_match_as_in_lua(subject in "[ab1 (]{0,12}", pattern in r"(\^)?(\(?(\[\^?[ab%d]{1,2}\]|%[adsw1fbx]|[ab1.(]|\(\))[*+?-]?\)?){0,4}\$?", by in "[a%01]{0,3}", init in -3_i32..5) {
+    fn patterns_match_as_in_lua(subject in "[ab1 (]{0,12}", pattern in r"(\^)?(\(?(\[\^?[ab%d]{1,2}\]|%[adsw1fbx]|[ab1.(]|\(\))[*+?-]?\)?){0,4}\$?", replacement in "[a%01]{0,3}", init in -3_i32..5) {
         // The expected results come from Lua's built-in matcher. Source locations are removed from errors.
         let code = "
             local subject, pattern, by, init = ...
@@ -135,10 +135,10 @@ proptest! {
             add(pcall(string.gsub, subject, pattern, function(...) return table.concat({'<', ..., '>'}) end, 2))
             add(pcall(function() for a, b in string.gmatch(subject, pattern) do add(a, b) end end))
             return table.concat(out, ' ')";
-        let expected: String = Lua::new().load(code).call((subject.as_str(), pattern.as_str(), by.as_str(), init)).unwrap();
+        let expected: String = Lua::new().load(code).call((subject.as_str(), pattern.as_str(), replacement.as_str(), init)).unwrap();
         let ours = format!("return (function(...) {code} end)(ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4]))");
-        let mut call = Call::new(Code::Script(Source::new(ours.as_bytes())));
-        call.arguments = vec![subject.into_bytes(), pattern.into_bytes(), by.into_bytes(), init.to_string().into_bytes()];
+        let mut call = ScriptCall::new(ScriptCode::Script(ScriptSource::new(ours.as_bytes())));
+        call.arguments = vec![subject.into_bytes(), pattern.into_bytes(), replacement.into_bytes(), init.to_string().into_bytes()];
         prop_assert_eq!(run(interpreter(), call, |_| Reply::Null).result, Ok(Reply::text(expected)));
     }
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use gyre_protocol::{MemoryBudget, Reply};
 
 use crate::testing::{error, eval, run, script};
-use crate::{Call, Code, Ended, Input, Interpreter, Running, Source, Step};
+use crate::{
+    Interpreter, ScriptCall, ScriptCode, ScriptExecution, ScriptInput, ScriptOutput, ScriptSource, ScriptStep,
+};
 
 const MIB: usize = 1 << 20;
 const EXHAUSTED: &str =
@@ -13,26 +15,26 @@ const EXHAUSTED: &str =
 /// A string of 512 KiB, and a list that holds it 1,000 times.
 const LARGE: &str = "local s = ('x'):rep(2^19) local t = {} for i = 1, 1000 do t[i] = s end";
 
-fn drawing_on(budget: &Arc<MemoryBudget>) -> Interpreter {
+fn interpreter_with(budget: &Arc<MemoryBudget>) -> Interpreter {
     Interpreter::new("7.4.0", budget).unwrap()
 }
 
 /// Runs `text`. Each command replies with another string of 512 KiB.
-fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> Ended {
+fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     let mut count = 0_u64;
-    run(drawing_on(budget), script(text), |_| {
+    run(interpreter_with(budget), script(text), |_| {
         count += 1;
         Reply::Bulk(count.to_le_bytes().repeat(MIB / 16))
     })
 }
 
-fn until_call(mut running: Running) -> Running {
-    while matches!(running.resume(Input::GoOn), Step::Pause) {}
+fn until_call(mut running: ScriptExecution) -> ScriptExecution {
+    while matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause) {}
     running
 }
 
 #[test]
-fn everything_that_a_script_allocates_draws_on_the_budget() {
+fn every_allocation_of_a_script_counts_against_the_budget() {
     let budget = MemoryBudget::new(8 * MIB);
     for text in [
         "return #s:gsub('.+', ('%0'):rep(100))",
@@ -60,20 +62,20 @@ fn everything_that_a_script_allocates_draws_on_the_budget() {
         "pcall(string.rep, s, 100) return 1",
         "coroutine.resume(coroutine.create(function() return table.concat(t) end)) return 1",
     ] {
-        let ended = run_within(&budget, &format!("{LARGE} {text}"));
-        assert_eq!(ended.result.err().as_deref(), Some(EXHAUSTED), "{text}");
+        let output = run_within(&budget, &format!("{LARGE} {text}"));
+        assert_eq!(output.result.err().as_deref(), Some(EXHAUSTED), "{text}");
         assert_eq!(budget.used_bytes(), 0, "{text}");
     }
-    let call = Call { arguments: vec![vec![0; 9 * MIB]], ..script("return 1") };
-    assert_eq!(run(drawing_on(&budget), call, |_| Reply::Null).result, Err(EXHAUSTED.to_string()));
+    let call = ScriptCall { arguments: vec![vec![0; 9 * MIB]], ..script("return 1") };
+    assert_eq!(run(interpreter_with(&budget), call, |_| Reply::Null).result, Err(EXHAUSTED.to_string()));
 }
 
 #[test]
 fn one_script_cannot_take_all_of_a_large_budget() {
-    let problem = error(&format!("{LARGE} redis.call('echo', unpack(t))"));
+    let message = error(&format!("{LARGE} redis.call('echo', unpack(t))"));
     assert!(
-        problem.starts_with("ERR not enough memory: the buffers") && problem.contains("256 MiB"),
-        "{problem}"
+        message.starts_with("ERR not enough memory: the buffers") && message.contains("256 MiB"),
+        "{message}"
     );
 }
 
@@ -82,38 +84,38 @@ fn garbage_is_collected_as_fast_as_large_strings_are_made() {
     let budget = MemoryBudget::new(8 * MIB);
     for text in ["local _ = redis.call('get')", "local _ = s .. i", "pcall(function() return _G[s .. i] end)"]
     {
-        let ended = run_within(&budget, &format!("{LARGE} for i = 1, 100 do {text} end return 1"));
-        assert_eq!(ended.result, Ok(Reply::Integer(1)), "{text}");
+        let output = run_within(&budget, &format!("{LARGE} for i = 1, 100 do {text} end return 1"));
+        assert_eq!(output.result, Ok(Reply::Integer(1)), "{text}");
     }
 }
 
 #[test]
 fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
     let budget = MemoryBudget::new(16 * MIB);
-    let holding =
+    let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
     // This interpreter's garbage alone is more than a script may use without the budget.
     let used = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
-    let first = until_call(drawing_on(&budget).begin(script(holding)));
+    let first = until_call(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
-    assert_eq!(run_within(&budget, holding).result, Err(EXHAUSTED.to_string()));
+    assert_eq!(run_within(&budget, large_script).result, Err(EXHAUSTED.to_string()));
 
     let mut rest = budget.reservation();
     while rest.grow(1024).is_ok() {}
     let small = "local t = {} for i = 1, 1e4 do t[i % 100] = cjson.encode({i}) end return redis.call('get')";
-    for interpreter in [used, drawing_on(&budget)] {
+    for interpreter in [used, interpreter_with(&budget)] {
         assert_eq!(run(interpreter, script(small), |_| Reply::Integer(1)).result, Ok(Reply::Integer(1)));
     }
     drop((first, rest));
     assert_eq!(budget.used_bytes(), 0);
-    assert_eq!(run_within(&budget, holding).result, Ok(Reply::Integer(20)));
+    assert_eq!(run_within(&budget, large_script).result, Ok(Reply::Integer(20)));
 }
 
 #[test]
 fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
     let budget = MemoryBudget::new(64 * MIB);
-    let call = Call { arguments: vec![vec![b'x'; 8 * MIB]], ..script("return #(ARGV[1] .. 'y')") };
-    let idle = run(drawing_on(&budget), call, |_| Reply::Null).interpreter.unwrap();
+    let call = ScriptCall { arguments: vec![vec![b'x'; 8 * MIB]], ..script("return #(ARGV[1] .. 'y')") };
+    let idle = run(interpreter_with(&budget), call, |_| Reply::Null).interpreter.unwrap();
     assert_eq!(budget.used_bytes(), 0);
     // A running script reserves the whole heap, so this measures what the interpreter has retained.
     let _running = until_call(idle.begin(script("redis.call('wait')")));
@@ -123,9 +125,9 @@ fn an_idle_interpreter_keeps_neither_arguments_nor_garbage() {
 #[test]
 fn logs_and_messages_are_bounded() {
     let budget = MemoryBudget::new(16 * MIB);
-    let ended =
+    let output =
         run_within(&budget, &format!("{LARGE} redis.log(0, unpack(t)) for _ = 1, 9 do redis.log(0, s) end"));
-    assert_eq!((ended.result, ended.logs.len()), (Ok(Reply::Null), 2));
+    assert_eq!((output.result, output.logs.len()), (Ok(Reply::Null), 2));
     for text in [
         "error(s)",
         "error({err = s})",
@@ -133,22 +135,22 @@ fn logs_and_messages_are_bounded() {
         "error(redis.error_reply(s))",
         "assert(loadstring('1' .. s))",
     ] {
-        let problem =
+        let message =
             run_within(&MemoryBudget::new(64 * MIB), &format!("local s = ('x'):rep(2^21) {text}")).result;
-        assert!((MIB..MIB + 200).contains(&problem.unwrap_err().len()), "{text}");
+        assert!((MIB..MIB + 200).contains(&message.unwrap_err().len()), "{text}");
     }
     assert!(error("return {ok = ('x'):rep(2^21)}").contains("return a string instead"));
     assert!(error(&format!("#!lua {}\nreturn 1", "flags= ".repeat(MIB))).contains("Invalid script shebang"));
 }
 
 #[test]
-fn a_library_cannot_multiply_a_description() {
+fn the_total_size_of_function_descriptions_is_limited() {
     let text = "#!lua name=lib
         local s = ('x'):rep(2^19)
         for i = 1, 1000 do redis.register_function{function_name = 'f' .. i, callback = function() end, description = s} end";
-    let call = Call::new(Code::Library(Source::new(text.as_bytes())));
-    let ended = run(drawing_on(&MemoryBudget::new(8 * MIB)), call, |_| Reply::Null);
-    assert!(ended.result.unwrap_err().ends_with("split the library"));
+    let call = ScriptCall::new(ScriptCode::Library(ScriptSource::new(text.as_bytes())));
+    let output = run(interpreter_with(&MemoryBudget::new(8 * MIB)), call, |_| Reply::Null);
+    assert!(output.result.unwrap_err().ends_with("split the library"));
 }
 
 #[test]
@@ -179,7 +181,7 @@ fn ten_thousand_values_do_not_reach_the_registry() {
 fn arguments_stay_reserved_while_their_conversion_pauses() {
     let budget = MemoryBudget::new(64 * MIB);
     let arguments = (0..32).map(|byte| vec![byte; MIB]).collect();
-    let mut running = drawing_on(&budget).begin(Call { arguments, ..script("return 1") });
-    assert!(matches!(running.resume(Input::GoOn), Step::Pause));
+    let mut running = interpreter_with(&budget).begin(ScriptCall { arguments, ..script("return 1") });
+    assert!(matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause));
     assert!(budget.used_bytes() > 31 * MIB, "{}", budget.used_bytes());
 }

@@ -5,7 +5,7 @@ use gyre_protocol::Reply;
 use crate::testing::{error, eval, interpreter, run, script, text};
 
 #[test]
-fn globals_and_libraries_are_sealed() {
+fn globals_and_libraries_are_read_only() {
     for change in [
         "a = 10",
         "_G.a = 10",
@@ -37,11 +37,11 @@ fn the_table_library_cannot_write_to_libraries() {
     for change in
         ["table.insert(redis, 'x')", "table.insert(_G, 1, 'x')", "table.insert(getmetatable('').__index, 1)"]
     {
-        let ended = run(interpreter(), script(change), |_| Reply::Null);
-        assert!(ended.result.unwrap_err().contains("Attempt to modify a readonly table"), "{change}");
-        let look =
+        let output = run(interpreter(), script(change), |_| Reply::Null);
+        assert!(output.result.unwrap_err().contains("Attempt to modify a readonly table"), "{change}");
+        let probe =
             "return tostring(rawget(redis, 1)) .. tostring(rawget(_G, 1)) .. tostring(rawget(string, 1))";
-        let next = run(ended.interpreter.unwrap(), script(look), |_| Reply::Null);
+        let next = run(output.interpreter.unwrap(), script(probe), |_| Reply::Null);
         assert_eq!(next.result, Ok(Reply::text("nilnilnil")));
     }
 }
@@ -63,7 +63,7 @@ fn every_table_that_scripts_share_is_read_only() {
 }
 
 #[test]
-fn only_the_functions_of_redis_are_there() {
+fn only_the_globals_that_redis_provides_exist() {
     let names = "
         local names = {}
         for name in pairs(_G) do names[#names + 1] = name end
@@ -82,7 +82,7 @@ fn only_the_functions_of_redis_are_there() {
 }
 
 #[test]
-fn bytecode_is_refused() {
+fn bytecode_is_rejected() {
     assert_eq!(
         text("return select(2, loadstring(string.dump(function() end)))"),
         "attempt to load a binary chunk"
@@ -95,7 +95,7 @@ fn bytecode_is_refused() {
 }
 
 #[test]
-fn names_of_chunks_outlive_their_parser() {
+fn chunk_names_outlive_the_parser() {
     // CVE-2025-49844: the collector frees the chunk name while the parser still uses it. Gyre ignores the
     // name that a script passes, and uses a fixed one.
     assert_eq!(
@@ -125,8 +125,8 @@ fn unpack_checks_its_range() {
         "1, 1/0",
         "-1/0, 5",
     ] {
-        let problem = error(&format!("return unpack({{}}, {range})"));
-        assert_eq!(problem, "ERR user_script:1: too many results to unpack", "{range}");
+        let message = error(&format!("return unpack({{}}, {range})"));
+        assert_eq!(message, "ERR user_script:1: too many results to unpack", "{range}");
     }
     // The default end of the range is the table's length. These keys lead Lua's binary search to nearly 2^31.
     let first = (1_u32 << 13) - 1;
@@ -151,7 +151,7 @@ fn unpack_checks_its_range() {
 }
 
 #[test]
-fn a_script_of_more_than_sixteen_megabytes_is_refused() {
+fn a_script_larger_than_16_mib_is_rejected() {
     // CVE-2025-46819: the lexer counts in 32 bits.
     let long = format!("return '{}'", "x".repeat(16 << 20));
     assert!(error(&long).ends_with("script too large"));

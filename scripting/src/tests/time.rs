@@ -3,7 +3,7 @@
 use gyre_protocol::Reply;
 
 use crate::testing::{interpreter, script};
-use crate::{Call, Input, Running, Step};
+use crate::{ScriptCall, ScriptExecution, ScriptInput, ScriptStep};
 
 /// Values for the operations below. `redis.call` marks the end of the setup.
 const SETUP: &str = "
@@ -15,28 +15,31 @@ const SETUP: &str = "
 ";
 
 /// Runs `call` up to its first command.
-fn after_setup(call: Call) -> Running {
+fn after_setup(call: ScriptCall) -> ScriptExecution {
     let mut running = interpreter().begin(call);
     loop {
-        match running.resume(Input::GoOn) {
-            Step::Pause => {}
-            Step::Call(_) => return running,
-            Step::Done(ended) => panic!("{:?}", ended.result),
+        match running.resume(ScriptInput::Continue) {
+            ScriptStep::Pause => {}
+            ScriptStep::Command(_) => return running,
+            ScriptStep::Done(output) => panic!("{:?}", output.result),
         }
     }
 }
 
-fn pauses_until_done(running: &mut Running, input: impl Fn() -> Input) -> (usize, Result<Reply, String>) {
+fn pauses_until_done(
+    running: &mut ScriptExecution,
+    input: impl Fn() -> ScriptInput,
+) -> (usize, Result<Reply, String>) {
     for pauses in 0..10_000 {
-        if let Step::Done(ended) = running.resume(input()) {
-            return (pauses, ended.result);
+        if let ScriptStep::Done(output) = running.resume(input()) {
+            return (pauses, output.result);
         }
     }
     panic!("the script did not finish");
 }
 
 #[test]
-fn a_few_instructions_that_do_much_work_pause() {
+fn expensive_single_operations_pause() {
     let operations = [
         "local _ = s .. 'z'",
         "local _ = s < other",
@@ -77,11 +80,11 @@ fn a_few_instructions_that_do_much_work_pause() {
         operations.map(|operation| format!("while redis.call('again') do {operation} end\n")).concat();
     let mut running = after_setup(script(&format!("{SETUP} {loops} redis.call('end')")));
     let mut pauses_until_call = |reply: Reply| {
-        let (mut step, mut pauses) = (running.resume(Input::Reply(reply)), 0);
-        while matches!(step, Step::Pause) {
-            (step, pauses) = (running.resume(Input::GoOn), pauses + 1);
+        let (mut step, mut pauses) = (running.resume(ScriptInput::Reply(reply)), 0);
+        while matches!(step, ScriptStep::Pause) {
+            (step, pauses) = (running.resume(ScriptInput::Continue), pauses + 1);
         }
-        assert!(matches!(step, Step::Call(_)), "{step:?}");
+        assert!(matches!(step, ScriptStep::Command(_)), "{step:?}");
         pauses
     };
     for operation in operations {
@@ -111,7 +114,7 @@ fn a_single_call_that_runs_for_hours_is_stopped_wherever_it_is_made() {
         // Each coroutine ends before a counter of its own instructions would expire.
         "local function f(n) if n > 0 then for _ = 1, 9 do coroutine.wrap(f)(n - 1) end end end f(50)",
     ];
-    let places = [
+    let call_sites = [
         "f()",
         "while true do pcall(f) end",
         "xpcall(error, f)",
@@ -122,15 +125,19 @@ fn a_single_call_that_runs_for_hours_is_stopped_wherever_it_is_made() {
         "load(f)",
     ];
     for call in calls {
-        for place in places {
+        for call_site in call_sites {
             let mut running =
-                after_setup(script(&format!("local function f() {call} end redis.call('go') {place}")));
+                after_setup(script(&format!("local function f() {call} end redis.call('go') {call_site}")));
             for _ in 0..20 {
-                assert!(matches!(running.resume(Input::GoOn), Step::Pause), "{call} in {place}");
+                assert!(
+                    matches!(running.resume(ScriptInput::Continue), ScriptStep::Pause),
+                    "{call} in {call_site}"
+                );
             }
-            let (pauses, result) = pauses_until_done(&mut running, || Input::Stop("ERR killed".to_string()));
-            assert_eq!(result, Err("ERR killed".to_string()), "{call} in {place}");
-            assert!(pauses < 20, "{call} in {place}: {pauses} pauses");
+            let (pauses, result) =
+                pauses_until_done(&mut running, || ScriptInput::Stop("ERR killed".to_string()));
+            assert_eq!(result, Err("ERR killed".to_string()), "{call} in {call_site}");
+            assert!(pauses < 20, "{call} in {call_site}: {pauses} pauses");
         }
     }
 }
@@ -144,7 +151,7 @@ fn lookups_in_a_table_of_colliding_keys_pause() {
         local absent = key(0)
         redis.call('go')
         for _ = 1, 1000 do local _ = t[absent] end";
-    let (pauses, _) = pauses_until_done(&mut after_setup(script(text)), || Input::GoOn);
+    let (pauses, _) = pauses_until_done(&mut after_setup(script(text)), || ScriptInput::Continue);
     assert!(pauses >= 10, "{pauses}");
 }
 
@@ -152,8 +159,8 @@ fn lookups_in_a_table_of_colliding_keys_pause() {
 fn long_strings_that_differ_in_a_few_bytes_do_not_collide() {
     let pauses = |argument: fn(usize) -> String| {
         let arguments = (0..5000).map(|id| argument(id).into_bytes()).collect();
-        let mut running = interpreter().begin(Call { arguments, ..script("return #ARGV") });
-        pauses_until_done(&mut running, || Input::GoOn).0
+        let mut running = interpreter().begin(ScriptCall { arguments, ..script("return #ARGV") });
+        pauses_until_done(&mut running, || ScriptInput::Continue).0
     };
     let different = pauses(|id| format!("{id:08}").repeat(125));
     assert!(pauses(|id| format!("{{id:{id:06},{}}}", "x".repeat(988))) <= different + 1);
@@ -166,7 +173,7 @@ fn converting_the_result_and_freeing_the_heap_pause() {
         "local t = {} for _ = 1, 17 do t = {t, t} end redis.call('go') return t",
         "local t = {} for i = 1, 3e5 do t[i] = {} end redis.call('go')",
     ] {
-        let (pauses, result) = pauses_until_done(&mut after_setup(script(text)), || Input::GoOn);
+        let (pauses, result) = pauses_until_done(&mut after_setup(script(text)), || ScriptInput::Continue);
         assert!(result.is_ok() && pauses >= 5, "{text}: {pauses} pauses");
     }
 }

@@ -2,7 +2,7 @@
 
 use gyre_protocol::Args;
 
-use super::log::{AclLog, Refusal};
+use super::log::{AclLog, AclViolation};
 use super::{Denied, User};
 use crate::client::commands::CommandError;
 use crate::client::table::Command;
@@ -10,19 +10,19 @@ use crate::worker::node::Node;
 
 /// Where a command comes from: the `context` of an `ACL LOG` entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
+pub enum CommandOrigin {
     TopLevel,
     Multi,
     Script,
 }
 
-impl Origin {
+impl CommandOrigin {
     /// The name that Redis uses.
     pub fn name(self) -> &'static str {
         match self {
-            Origin::TopLevel => "toplevel",
-            Origin::Multi => "multi",
-            Origin::Script => "lua",
+            CommandOrigin::TopLevel => "toplevel",
+            CommandOrigin::Multi => "multi",
+            CommandOrigin::Script => "lua",
         }
     }
 }
@@ -51,11 +51,11 @@ pub fn authorize(
     log: &AclLog,
     user: &User,
     (command, args): (&Command, Args<'_>),
-    origin: Origin,
+    origin: CommandOrigin,
     client: impl FnOnce() -> Vec<u8>,
 ) -> Result<(), Denial> {
     let Err(denied) = user.check(command, args) else { return Ok(()) };
-    let refusal = Refusal::denied(origin, user, (command, args, denied), client());
-    log.record(node.config.load().acllog_max_len, refusal, node.now().wall);
+    let violation = AclViolation::denied(origin, user, (command, args, denied), client());
+    log.record(node.config.load().acllog_max_len, violation, node.now().wall);
     Err(Denial { denied, message: user.explain(command, denied) })
 }

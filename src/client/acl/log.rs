@@ -7,22 +7,22 @@ use gyre_protocol::Args;
 use gyre_storage::UnixMillis;
 use parking_lot::Mutex;
 
-use super::{Denied, Origin, User};
+use super::{CommandOrigin, Denied, User};
 use crate::client::table::Command;
 
 /// Equal violations share one entry if they occur within this many milliseconds.
-const GROUPED_MS: u64 = 60_000;
+const GROUPING_WINDOW_MS: u64 = 60_000;
 /// And if no more than so many others came between them.
-const GROUPED_AMONG: usize = 10;
+const GROUPING_ENTRIES_MAX: usize = 10;
 /// Longer keys, channels and user names are truncated in an entry.
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// What was refused, and to whom.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct AclViolation {
     /// `command`, `key`, `channel` or `auth`.
     pub reason: &'static str,
-    pub origin: Origin,
+    pub origin: CommandOrigin,
     /// The command, key or channel.
     pub object: Vec<u8>,
     pub user: Vec<u8>,
@@ -30,25 +30,25 @@ pub struct Refusal {
     pub client: Vec<u8>,
 }
 
-impl Refusal {
+impl AclViolation {
     /// `user` was `denied` the request `args`, one of `command`.
     pub fn denied(
-        origin: Origin,
+        origin: CommandOrigin,
         user: &User,
         (command, args, denied): (&Command, Args<'_>, Denied),
         client: Vec<u8>,
-    ) -> Refusal {
+    ) -> AclViolation {
         let (reason, object) = match denied {
             Denied::Command => ("command", command.name.as_bytes()),
             Denied::Key(index) => ("key", args.arg(index)),
             Denied::Channel(index) => ("channel", args.arg(index)),
         };
-        Refusal { reason, origin, object: truncated(object), user: truncated(&user.name), client }
+        AclViolation { reason, origin, object: truncated(object), user: truncated(&user.name), client }
     }
 
     /// `command` carried the wrong password for `user`, or the user is unknown or disabled.
-    pub fn failed_login(origin: Origin, command: &[u8], user: &[u8], client: Vec<u8>) -> Refusal {
-        Refusal { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
+    pub fn failed_login(origin: CommandOrigin, command: &[u8], user: &[u8], client: Vec<u8>) -> AclViolation {
+        AclViolation { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
     }
 }
 
@@ -58,10 +58,10 @@ fn truncated(name: &[u8]) -> Vec<u8> {
 
 /// One or more equal violations.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct AclLogEntry {
     pub id: u64,
     pub count: u64,
-    pub refusal: Refusal,
+    pub violation: AclViolation,
     pub first: UnixMillis,
     pub last: UnixMillis,
 }
@@ -70,25 +70,25 @@ pub struct Entry {
 #[derive(Default)]
 pub struct AclLog {
     next_id: AtomicU64,
-    entries: Mutex<VecDeque<Entry>>,
+    entries: Mutex<VecDeque<AclLogEntry>>,
 }
 
 impl AclLog {
     /// Adds a violation, and drops the oldest entries beyond `entries_max` (`acllog-max-len`).
-    pub fn record(&self, entries_max: usize, refusal: Refusal, now: UnixMillis) {
+    pub fn record(&self, entries_max: usize, violation: AclViolation, now: UnixMillis) {
         let mut entries = self.entries.lock();
-        let is_equal = |entry: &Entry| {
-            let Refusal { reason, origin, object, user, .. } = &entry.refusal;
-            now.0.saturating_sub(entry.last.0) <= GROUPED_MS
+        let is_equal = |entry: &AclLogEntry| {
+            let AclViolation { reason, origin, object, user, .. } = &entry.violation;
+            now.0.saturating_sub(entry.last.0) <= GROUPING_WINDOW_MS
                 && (reason, origin, object, user)
-                    == (&refusal.reason, &refusal.origin, &refusal.object, &refusal.user)
+                    == (&violation.reason, &violation.origin, &violation.object, &violation.user)
         };
-        let present = entries.iter().take(GROUPED_AMONG).position(is_equal);
-        let entry = match present.and_then(|at| entries.remove(at)) {
-            Some(entry) => Entry { count: entry.count + 1, refusal, last: now, ..entry },
+        let existing = entries.iter().take(GROUPING_ENTRIES_MAX).position(is_equal);
+        let entry = match existing.and_then(|at| entries.remove(at)) {
+            Some(entry) => AclLogEntry { count: entry.count + 1, violation, last: now, ..entry },
             None => {
                 let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-                Entry { id, count: 1, refusal, first: now, last: now }
+                AclLogEntry { id, count: 1, violation, first: now, last: now }
             }
         };
         entries.push_front(entry);
@@ -96,7 +96,7 @@ impl AclLog {
     }
 
     /// The newest `count` entries, the newest first.
-    pub fn latest(&self, count: usize) -> Vec<Entry> {
+    pub fn latest(&self, count: usize) -> Vec<AclLogEntry> {
         self.entries.lock().iter().take(count).cloned().collect()
     }
 
@@ -111,33 +111,36 @@ mod tests {
     use super::*;
 
     fn record(log: &AclLog, object: &str, now: u64) {
-        let refusal = Refusal {
+        let violation = AclViolation {
             reason: "key",
-            origin: Origin::TopLevel,
+            origin: CommandOrigin::TopLevel,
             object: object.into(),
             user: b"u".to_vec(),
             client: now.to_string().into_bytes(),
         };
-        log.record(3, refusal, UnixMillis(now));
+        log.record(3, violation, UnixMillis(now));
     }
 
     #[test]
-    fn equal_refusals_of_a_minute_are_one_entry() {
+    fn equal_violations_within_a_minute_share_an_entry() {
         let log = AclLog::default();
         [("a", 0), ("b", 1), ("a", 60_000), ("a", 120_001)]
             .into_iter()
             .for_each(|(key, at)| record(&log, key, at));
-        let told: Vec<_> =
-            log.latest(9).into_iter().map(|one| (one.id, one.count, one.first.0, one.last.0)).collect();
-        assert_eq!(told, [(2, 1, 120_001, 120_001), (0, 2, 0, 60_000), (1, 1, 1, 1)]);
-        assert_eq!(log.latest(2)[1].refusal.client, b"60000");
+        let entries: Vec<_> = log
+            .latest(9)
+            .into_iter()
+            .map(|entry| (entry.id, entry.count, entry.first.0, entry.last.0))
+            .collect();
+        assert_eq!(entries, [(2, 1, 120_001, 120_001), (0, 2, 0, 60_000), (1, 1, 1, 1)]);
+        assert_eq!(log.latest(2)[1].violation.client, b"60000");
     }
 
     #[test]
-    fn the_oldest_entries_go() {
+    fn the_oldest_entries_are_evicted() {
         let log = AclLog::default();
         ["a", "b", "c", "d"].into_iter().for_each(|key| record(&log, key, 0));
-        assert_eq!(log.latest(9).iter().map(|one| one.id).collect::<Vec<_>>(), [3, 2, 1]);
+        assert_eq!(log.latest(9).iter().map(|entry| entry.id).collect::<Vec<_>>(), [3, 2, 1]);
         log.reset();
         assert!(log.latest(9).is_empty());
     }

@@ -13,7 +13,7 @@ mod tests;
 pub mod user;
 pub mod users;
 
-pub use authorize::{Denial, Origin, authorize};
+pub use authorize::{CommandOrigin, Denial, authorize};
 pub use selector::Denied;
 pub use user::{DEFAULT, User, UserId};
 pub use users::Users;
@@ -23,10 +23,10 @@ pub use users::Users;
 pub enum RuleError {
     Unknown,
     Syntax,
-    BehindAllKeys,
-    BehindAllChannels,
+    PatternAfterAllKeys,
+    PatternAfterAllChannels,
     NoSuchPassword,
-    NotAHash,
+    InvalidPasswordHash,
     ArgumentOfSubcommand,
 }
 
@@ -36,16 +36,16 @@ impl RuleError {
         match self {
             RuleError::Unknown => "Unknown command or category name in ACL",
             RuleError::Syntax => "Syntax error",
-            RuleError::BehindAllKeys => {
+            RuleError::PatternAfterAllKeys => {
                 "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. \
                  Try 'resetkeys' to start with an empty list of patterns"
             }
-            RuleError::BehindAllChannels => {
+            RuleError::PatternAfterAllChannels => {
                 "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any \
                  effect. Try 'resetchannels' to start with an empty list of channels"
             }
             RuleError::NoSuchPassword => "The password you are trying to remove from the user does not exist",
-            RuleError::NotAHash => {
+            RuleError::InvalidPasswordHash => {
                 "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
             }
             RuleError::ArgumentOfSubcommand => "Allowing first-arg of a subcommand is not supported",

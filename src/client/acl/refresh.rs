@@ -12,20 +12,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gyre_cluster::coordinator::Wanted;
+use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::level::{Consistency, Level};
 use gyre_cluster::outcome::Outcome;
 use gyre_storage::{Hlc, KeyRef, Record};
 
 use super::users::{USERS, USERS_DB, Users, entries};
 use super::{DEFAULT, User};
-use crate::client::errands;
-use crate::client::shared::Shared;
-use crate::error::StartError;
+use crate::client::rpc;
+use crate::client::shared::SharedState;
+use crate::error::StartupError;
 use crate::identity::META_USERS;
 use crate::worker::Worker;
 use crate::worker::node::Node;
-use crate::worker::turn::blocking;
+use crate::worker::tick::blocking;
 
 /// The interval at which a node checks for changes that it was not notified of.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,17 +38,21 @@ const LEVEL: Level = Level::strict(Consistency::Quorum);
 ///
 /// # Errors
 /// The store cannot be read, or the copy is corrupt.
-pub fn load_persisted(node: &Node, users: &Users) -> Result<(), StartError> {
+pub fn load_persisted(node: &Node, users: &Users) -> Result<(), StartupError> {
     if let Some(bytes) = node.store.meta_get(META_USERS)? {
-        let what =
+        let message =
             "the data directory's copy of the ACL users is corrupt: start this node with an empty directory";
-        install(node, users, Record::decode(&bytes).map_err(|_| StartError::Identity { what: what.into() })?);
+        install(
+            node,
+            users,
+            Record::decode(&bytes).map_err(|_| StartupError::Identity { reason: message.into() })?,
+        );
     }
     Ok(())
 }
 
 /// Refreshes the users periodically, for as long as the node runs.
-pub async fn run(worker: Rc<Worker>, shared: Arc<Shared>) {
+pub async fn run(worker: Rc<Worker>, shared: Arc<SharedState>) {
     loop {
         refresh(&worker, &shared.users).await;
         let has_read = worker.node().has_users.load(Ordering::Relaxed);
@@ -60,22 +64,23 @@ pub async fn run(worker: Rc<Worker>, shared: Arc<Shared>) {
 /// nothing, if too few nodes replied.
 pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     let node = worker.node();
-    if !node.has_formed() {
+    if !node.is_bootstrapped() {
         return false;
     }
     let _exclusive = users.refreshing.lock().await;
     let key = KeyRef::new(USERS_DB, USERS);
-    let read = worker.ask(|core, shell, now, tag| core.read(shell, now, tag, key, Wanted::Record, LEVEL));
+    let read =
+        worker.execute(|core, shell, now, tag| core.read(shell, now, tag, key, ReadMode::Record, LEVEL));
     let Outcome::Record(read) = read.await else { return false };
-    let own = users.record();
-    let earlier = match &own {
-        Some(own) => Some(own.clone()),
-        None => combine_copies(&errands::users_of_peers(worker).await, &read),
+    let local = users.record();
+    let earlier = match &local {
+        Some(local) => Some(local.clone()),
+        None => combine_copies(&rpc::users_of_peers(worker).await, &read),
     };
     let Some(earlier) = earlier else { return false };
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
     let merged = merge(&earlier, &read, Hlc::from_millis(node.now().wall.0.saturating_sub(grace_ms)));
-    if own.as_ref() != Some(&merged) {
+    if local.as_ref() != Some(&merged) {
         install(node, users, merged.clone());
         notify_workers(worker).await;
         persist(node, merged.clone()).await;
@@ -83,7 +88,8 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     node.has_users.store(true, Ordering::Relaxed);
     if !entries(&merged).eq(entries(&read)) && merged.rows(key).next().is_some() {
         // If this fails, the next refresh repeats it.
-        let written = worker.ask(|core, shell, now, tag| core.restore(shell, now, tag, key, merged)).await;
+        let written =
+            worker.execute(|core, shell, now, tag| core.restore(shell, now, tag, key, merged)).await;
         if let Outcome::Written(_) = written {
             tracing::warn!(
                 "the replicas of the ACL users had lost changes; restored them from this node's copy"
@@ -127,7 +133,7 @@ fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
 
 fn install(node: &Node, users: &Users, record: Record) {
     users.install(record);
-    let is_open = |user: Arc<User>| user.is_open() && user.is_unrestricted();
+    let is_open = |user: Arc<User>| user.allows_anonymous_login() && user.is_unrestricted();
     node.restricts_anonymous.store(!users.get(DEFAULT).is_some_and(is_open), Ordering::Release);
 }
 
@@ -136,7 +142,7 @@ async fn notify_workers(worker: &Rc<Worker>) {
     let (done, mut all_done) = tokio::sync::mpsc::unbounded_channel::<()>();
     worker.node().on_every_worker(move |worker| {
         worker.clients().users_changed(worker);
-        let _is_kept_until_then = &done;
+        let _keep_alive = &done;
     });
     while all_done.recv().await.is_some() {}
 }

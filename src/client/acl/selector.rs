@@ -4,11 +4,11 @@ use gyre_collections::glob;
 use gyre_protocol::Args;
 
 use super::RuleError;
-use crate::client::commands::words::is;
+use crate::client::commands::args::is;
 use crate::client::table::{self, Command};
 
 /// Commands of Redis that Gyre does not have. Rules may name them: they come along from elsewhere.
-pub(super) const ABSENT: &[&str] = &[
+pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
     "bgrewriteaof",
     "bgsave",
     "client|pause",
@@ -47,10 +47,10 @@ pub(super) const ABSENT: &[&str] = &[
 /// What is permitted together. A command passes if one selector of its user permits all of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    /// Whether each command is permitted, by its [number](Command::number).
+    /// Whether each command is permitted, by its [number](Command::index).
     commands: Vec<bool>,
     /// Whether everything is permitted that no rule takes away.
-    is_subtractive: bool,
+    allows_by_default: bool,
     /// The rules on commands since `+@all` or `-@all`, in lower case, but for those that later ones have replaced.
     rules: Vec<String>,
     /// First arguments with which a command is permitted that is not otherwise.
@@ -80,10 +80,10 @@ pub enum Denied {
 
 impl Selector {
     /// Permits nothing.
-    pub fn nothing() -> Selector {
+    pub fn deny_all() -> Selector {
         Selector {
             commands: vec![false; table::all().len()],
-            is_subtractive: false,
+            allows_by_default: false,
             rules: Vec::new(),
             first_arguments: Vec::new(),
             has_all_keys: false,
@@ -94,15 +94,15 @@ impl Selector {
     }
 
     /// Permits everything.
-    pub fn everything() -> Selector {
+    pub fn allow_all() -> Selector {
         let commands = vec![true; table::all().len()];
-        let (is_subtractive, has_all_keys, has_all_channels) = (true, true, true);
-        Selector { commands, is_subtractive, has_all_keys, has_all_channels, ..Selector::nothing() }
+        let (allows_by_default, has_all_keys, has_all_channels) = (true, true, true);
+        Selector { commands, allows_by_default, has_all_keys, has_all_channels, ..Selector::deny_all() }
     }
 
     /// Whether it permits everything, so that nothing need be checked.
-    pub fn is_everything(&self) -> bool {
-        self.is_subtractive && self.rules.is_empty() && self.has_all_keys && self.has_all_channels
+    pub fn allows_everything(&self) -> bool {
+        self.allows_by_default && self.rules.is_empty() && self.has_all_keys && self.has_all_channels
     }
 
     /// Applies one rule. After an error nothing has changed.
@@ -126,7 +126,7 @@ impl Selector {
             [sign @ (b'+' | b'-'), name @ ..] => {
                 let name = String::from_utf8_lossy(name).to_ascii_lowercase();
                 self.permit(&name, *sign == b'+')?;
-                self.note(&name, *sign == b'+');
+                self.record_rule(&name, *sign == b'+');
             }
             _ => return Err(RuleError::Syntax),
         }
@@ -137,7 +137,7 @@ impl Selector {
     pub fn restore(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match (self.apply(rule), rule) {
             (Err(RuleError::Unknown), [sign, name @ ..]) => {
-                self.note(&String::from_utf8_lossy(name).to_ascii_lowercase(), *sign == b'+');
+                self.record_rule(&String::from_utf8_lossy(name).to_ascii_lowercase(), *sign == b'+');
                 Ok(())
             }
             (applied, _) => applied,
@@ -146,7 +146,7 @@ impl Selector {
 
     fn permit_all(&mut self, is_permitted: bool) {
         self.commands.fill(is_permitted);
-        self.is_subtractive = is_permitted;
+        self.allows_by_default = is_permitted;
         self.rules.clear();
         self.first_arguments.clear();
     }
@@ -162,7 +162,7 @@ impl Selector {
             return Ok(());
         }
         match name.rsplit_once('|').filter(|_| is_permitted) {
-            _ if ABSENT.contains(&name) => Ok(()),
+            _ if UNSUPPORTED_COMMANDS.contains(&name) => Ok(()),
             None => Err(RuleError::Unknown),
             Some((command, argument)) => {
                 let command = table::by_full_name(command.as_bytes()).ok_or(RuleError::Unknown)?;
@@ -170,7 +170,7 @@ impl Selector {
                     _ if command.name.contains('|') => return Err(RuleError::ArgumentOfSubcommand),
                     _ if argument.is_empty() => return Err(RuleError::Syntax),
                     _ if command.has_subcommands() => return Err(RuleError::Unknown),
-                    _ => self.first_arguments.push((command.number(), argument.to_owned())),
+                    _ => self.first_arguments.push((command.index(), argument.to_owned())),
                 }
                 Ok(())
             }
@@ -179,15 +179,15 @@ impl Selector {
 
     fn permit_command(&mut self, command: &Command, is_permitted: bool) {
         for command in command.with_subcommands() {
-            self.first_arguments.retain(|(number, _)| *number != command.number());
-            if let Some(present) = self.commands.get_mut(command.number()) {
-                *present = is_permitted;
+            self.first_arguments.retain(|(number, _)| *number != command.index());
+            if let Some(existing) = self.commands.get_mut(command.index()) {
+                *existing = is_permitted;
             }
         }
     }
 
     /// Puts a rule behind the others. It replaces those about the same, or a part of it.
-    fn note(&mut self, name: &str, is_permitted: bool) {
+    fn record_rule(&mut self, name: &str, is_permitted: bool) {
         let is_replaced = |rule: &str| {
             let rest = rule.get(1..).and_then(|rule| rule.strip_prefix(name));
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
@@ -198,15 +198,15 @@ impl Selector {
 
     fn add_keys(&mut self, added: KeyPattern) -> Result<(), RuleError> {
         if self.has_all_keys {
-            return Err(RuleError::BehindAllKeys);
+            return Err(RuleError::PatternAfterAllKeys);
         }
         if has_spaces(&added.pattern) {
             return Err(RuleError::Syntax);
         }
-        match self.keys.iter_mut().find(|present| present.pattern == added.pattern) {
-            Some(present) => {
-                present.reads |= added.reads;
-                present.writes |= added.writes;
+        match self.keys.iter_mut().find(|existing| existing.pattern == added.pattern) {
+            Some(existing) => {
+                existing.reads |= added.reads;
+                existing.writes |= added.writes;
             }
             None => self.keys.push(added),
         }
@@ -215,12 +215,12 @@ impl Selector {
 
     fn add_channels(&mut self, pattern: &[u8]) -> Result<(), RuleError> {
         if self.has_all_channels {
-            return Err(RuleError::BehindAllChannels);
+            return Err(RuleError::PatternAfterAllChannels);
         }
         if has_spaces(pattern) {
             return Err(RuleError::Syntax);
         }
-        if !self.channels.iter().any(|present| present == pattern) {
+        if !self.channels.iter().any(|existing| existing == pattern) {
             self.channels.push(pattern.to_vec());
         }
         Ok(())
@@ -228,7 +228,7 @@ impl Selector {
 
     /// Its rules on commands.
     pub fn describe_commands(&self) -> Vec<u8> {
-        let first = if self.is_subtractive { "+@all" } else { "-@all" };
+        let first = if self.allows_by_default { "+@all" } else { "-@all" };
         let rules = self.rules.iter().map(String::as_str);
         [first].into_iter().chain(rules).collect::<Vec<_>>().join(" ").into_bytes()
     }
@@ -244,7 +244,7 @@ impl Selector {
         if self.has_all_channels { b"&*".to_vec() } else { join(self.channels.iter().map(described)) }
     }
 
-    /// All rules that make it out of [`Selector::nothing`].
+    /// All rules that make it out of [`Selector::deny_all`].
     pub fn describe(&self) -> Vec<u8> {
         let reset = if self.has_all_channels { Vec::new() } else { b"resetchannels".to_vec() };
         let parts = [self.describe_keys(), reset, self.describe_channels(), self.describe_commands()];
@@ -257,10 +257,10 @@ impl Selector {
             return Err(Denied::Command);
         }
         if !self.has_all_keys {
-            for (index, flags) in command.used_keys(args) {
-                let reads = flags.has("access");
-                let writes = flags.has("insert") || flags.has("delete") || flags.has("update");
-                if !flags.has("not_key") && !self.has_key(args.arg(index), reads, writes) {
+            for (index, flags) in command.keys_with_access(args) {
+                let reads = flags.contains("access");
+                let writes = flags.contains("insert") || flags.contains("delete") || flags.contains("update");
+                if !flags.contains("not_key") && !self.has_key(args.arg(index), reads, writes) {
                     return Err(Denied::Key(index));
                 }
             }
@@ -276,16 +276,17 @@ impl Selector {
 
     fn permits(&self, command: &Command, args: Args<'_>) -> bool {
         let is_first = |(number, argument): &(usize, String)| {
-            *number == command.number() && args.len() > 1 && is(args.arg(1), argument)
+            *number == command.index() && args.len() > 1 && is(args.arg(1), argument)
         };
-        command.flags.has("no_auth")
-            || self.commands.get(command.number()) == Some(&true)
+        command.flags.contains("no_auth")
+            || self.commands.get(command.index()) == Some(&true)
             || self.first_arguments.iter().any(is_first)
     }
 
     fn has_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
-        let permits = |one: &KeyPattern| (one.reads || !reads) && (one.writes || !writes);
-        self.keys.iter().any(|one| permits(one) && glob::matches(&one.pattern, key))
+        let permits =
+            |key_pattern: &KeyPattern| (key_pattern.reads || !reads) && (key_pattern.writes || !writes);
+        self.keys.iter().any(|key_pattern| permits(key_pattern) && glob::matches(&key_pattern.pattern, key))
     }
 
     /// Whether its key patterns permit reading `key`.
@@ -295,13 +296,14 @@ impl Selector {
 
     /// Whether it lets its user read every key.
     pub fn reads_all_keys(&self) -> bool {
-        self.has_all_keys || self.keys.iter().any(|one| one.reads && one.pattern == b"*")
+        self.has_all_keys
+            || self.keys.iter().any(|key_pattern| key_pattern.reads && key_pattern.pattern == b"*")
     }
 
     /// Whether its user may listen to a channel, or to all of a pattern, which then must be one of its own.
     pub fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
-        let is_permitted = |own: &Vec<u8>| {
-            if is_pattern { own == channel } else { glob::matches(own, channel) }
+        let is_permitted = |allowed: &Vec<u8>| {
+            if is_pattern { allowed == channel } else { glob::matches(allowed, channel) }
         };
         self.has_all_channels || self.channels.iter().any(is_permitted)
     }

@@ -21,12 +21,12 @@ fn described(user: &User) -> String {
 
 fn check(user: &User, request: &str) -> Result<(), Denied> {
     let args: OwnedArgs = request.split(' ').collect();
-    let command = table::named(args.args()).unwrap_or_else(|| panic!("no command: {request}"));
+    let command = table::find_by_args(args.args()).unwrap_or_else(|| panic!("no command: {request}"));
     user.check(command, args.args())
 }
 
 #[test]
-fn rules_come_back_as_they_were_given() {
+fn rules_are_described_as_they_were_given() {
     for (rules, expected) in [
         ("on", "on sanitize-payload resetchannels -@all"),
         ("on nopass allkeys allchannels allcommands", "on nopass sanitize-payload ~* &* +@all"),
@@ -47,7 +47,7 @@ fn rules_come_back_as_they_were_given() {
 }
 
 #[test]
-fn a_later_rule_replaces_those_about_the_same() {
+fn a_later_rule_replaces_earlier_rules_for_the_same_name() {
     for (rules, expected) in [
         ("+@all -@hash -@slow +hget -@hash", "+@all -@slow +hget -@hash"),
         ("+@all -@hash +@hash", "+@all +@hash"),
@@ -63,7 +63,7 @@ fn a_later_rule_replaces_those_about_the_same() {
 }
 
 #[test]
-fn wrong_rules_are_refused_in_the_words_of_redis_and_change_nothing() {
+fn invalid_rules_are_rejected_with_redis_error_messages() {
     let syntax = "Syntax error";
     let unknown = "Unknown command or category name in ACL";
     for (rules, rule, text) in [
@@ -81,38 +81,45 @@ fn wrong_rules_are_refused_in_the_words_of_redis_and_change_nothing() {
         ("(foo)", "(foo)", syntax),
         ("(on)", "(on)", syntax),
         ("<p", "<p", "The password you are trying to remove from the user does not exist"),
-        ("#12", "#12", RuleError::NotAHash.text()),
-        ("~* ~a", "~a", RuleError::BehindAllKeys.text()),
-        ("&* &a", "&a", RuleError::BehindAllChannels.text()),
+        ("#12", "#12", RuleError::InvalidPasswordHash.text()),
+        ("~* ~a", "~a", RuleError::PatternAfterAllKeys.text()),
+        ("&* &a", "&a", RuleError::PatternAfterAllChannels.text()),
     ] {
-        let refused = changed(&User::new(b"u"), rules).unwrap_err();
-        assert_eq!(refused, format!("ERR Error in ACL SETUSER modifier '{rule}': {text}"), "{rules}");
+        let rejected = changed(&User::new(b"u"), rules).unwrap_err();
+        assert_eq!(rejected, format!("ERR Error in ACL SETUSER modifier '{rule}': {text}"), "{rules}");
     }
     let unmatched = changed(&User::new(b"u"), "foo (+get ~a").unwrap_err();
     assert_eq!(unmatched, "ERR Unmatched parenthesis in acl selector starting at '(+get'.");
-    let mut spaced = User::new(b"u");
-    assert!(spaced.apply_all([&b"~a b"[..]]).is_err() && spaced.apply_all([&b"&a\0"[..]]).is_err());
+    let mut with_spaces = User::new(b"u");
+    assert!(with_spaces.apply_all([&b"~a b"[..]]).is_err() && with_spaces.apply_all([&b"&a\0"[..]]).is_err());
 }
 
 #[test]
-fn only_hashes_of_passwords_are_kept_and_any_of_them_does() {
-    let one = user("on >secret >other >secret");
+fn passwords_are_stored_as_hashes_and_any_of_them_authenticates() {
+    let subject = user("on >secret >other >secret");
     let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
-    assert_eq!((one.passwords().len(), one.passwords()[0].as_str()), (2, hash));
+    assert_eq!((subject.passwords().len(), subject.passwords()[0].as_str()), (2, hash));
     assert!(
-        one.lets_in(b"secret") && one.lets_in(b"other") && !one.lets_in(b"") && !one.lets_in(hash.as_bytes())
+        subject.accepts_password(b"secret")
+            && subject.accepts_password(b"other")
+            && !subject.accepts_password(b"")
+            && !subject.accepts_password(hash.as_bytes())
     );
-    assert_eq!(user(&format!("on #{hash} >other")), one);
-    let one = changed(&one, &format!("!{hash} <other")).unwrap();
-    assert!(!one.lets_in(b"secret") && !one.lets_in(b"other") && !one.is_open());
-    assert!(changed(&one, "nopass").unwrap().lets_in(b"anything"));
-    assert!(!changed(&one, "nopass off").unwrap().lets_in(b"anything"));
-    assert!(!changed(&one, "nopass >p").unwrap().lets_in(b"anything"));
+    assert_eq!(user(&format!("on #{hash} >other")), subject);
+    let subject = changed(&subject, &format!("!{hash} <other")).unwrap();
+    assert!(
+        !subject.accepts_password(b"secret")
+            && !subject.accepts_password(b"other")
+            && !subject.allows_anonymous_login()
+    );
+    assert!(changed(&subject, "nopass").unwrap().accepts_password(b"anything"));
+    assert!(!changed(&subject, "nopass off").unwrap().accepts_password(b"anything"));
+    assert!(!changed(&subject, "nopass >p").unwrap().accepts_password(b"anything"));
 }
 
 #[test]
-fn commands_and_their_subcommands_are_permitted_together_or_apart() {
-    for (rules, permitted, refused) in [
+fn commands_and_their_subcommands_are_permitted_together_or_separately() {
+    for (rules, permitted, rejected) in [
         ("+@all -client +client|id", vec!["client id", "get"], vec!["client list", "client"]),
         ("+config -config|set", vec!["config get a"], vec!["config set a b", "get"]),
         ("+select|0", vec!["select 0"], vec!["select 1", "select"]),
@@ -128,15 +135,15 @@ fn commands_and_their_subcommands_are_permitted_together_or_apart() {
     ] {
         let user = user(&format!("~* {rules}"));
         permitted.iter().for_each(|request| assert_eq!(check(&user, request), Ok(()), "{rules}: {request}"));
-        for request in refused {
+        for request in rejected {
             assert_eq!(check(&user, request), Err(Denied::Command), "{rules}: {request}");
         }
     }
 }
 
 #[test]
-fn keys_are_read_or_written_as_the_command_does() {
-    let one = user("+@all %R~read* %W~write* %RW~rw*");
+fn key_permissions_follow_the_access_that_a_command_needs() {
+    let subject = user("+@all %R~read* %W~write* %RW~rw*");
     for request in [
         "get read",
         "set write v",
@@ -157,7 +164,7 @@ fn keys_are_read_or_written_as_the_command_does() {
     ] {
         // Channels are another matter.
         let permitted = if request.starts_with("spublish") { Err(Denied::Channel(1)) } else { Ok(()) };
-        assert_eq!(check(&one, request), permitted, "{request}");
+        assert_eq!(check(&subject, request), permitted, "{request}");
     }
     for (request, index) in [
         ("get write", 1),
@@ -174,38 +181,38 @@ fn keys_are_read_or_written_as_the_command_does() {
         ("georadius read 1 1 1 m STOREDIST read2", 7),
         ("xreadgroup GROUP STREAMS c STREAMS nothing >", 5),
     ] {
-        assert_eq!(check(&one, request), Err(Denied::Key(index)), "{request}");
+        assert_eq!(check(&subject, request), Err(Denied::Key(index)), "{request}");
     }
 }
 
 #[test]
-fn channels_are_matched_and_patterns_must_be_the_same() {
-    let one = user("+@all &foo &bar:*");
+fn channels_match_by_glob_and_patterns_match_literally() {
+    let subject = user("+@all &foo &bar:*");
     for request in
         ["publish foo m", "subscribe foo bar:1", "psubscribe foo bar:*", "ssubscribe bar:1", "unsubscribe x"]
     {
-        assert_eq!(check(&one, request), Ok(()), "{request}");
+        assert_eq!(check(&subject, request), Ok(()), "{request}");
     }
     for (request, index) in
         [("publish fo m", 1), ("subscribe foo x", 2), ("psubscribe bar:1", 1), ("spublish x m", 1)]
     {
-        assert_eq!(check(&one, request), Err(Denied::Channel(index)), "{request}");
+        assert_eq!(check(&subject, request), Err(Denied::Channel(index)), "{request}");
     }
 }
 
 #[test]
 fn one_selector_must_permit_all_of_a_request() {
-    let one = user("+mget ~key (+mget ~key ~other) (+set %W~w) (+@all %R~*)");
-    assert_eq!(check(&one, "mget key other"), Ok(()));
-    assert_eq!(check(&one, "set w v"), Ok(()));
-    assert_eq!(check(&one, "set w v GET"), Err(Denied::Key(1)));
-    let one = user("+mget ~key (+mget ~key ~other)");
-    assert_eq!(check(&one, "mget key other more"), Err(Denied::Key(3)));
-    assert_eq!(check(&one, "get key"), Err(Denied::Command));
+    let subject = user("+mget ~key (+mget ~key ~other) (+set %W~w) (+@all %R~*)");
+    assert_eq!(check(&subject, "mget key other"), Ok(()));
+    assert_eq!(check(&subject, "set w v"), Ok(()));
+    assert_eq!(check(&subject, "set w v GET"), Err(Denied::Key(1)));
+    let subject = user("+mget ~key (+mget ~key ~other)");
+    assert_eq!(check(&subject, "mget key other more"), Err(Denied::Key(3)));
+    assert_eq!(check(&subject, "get key"), Err(Denied::Command));
 }
 
 #[test]
-fn who_may_do_everything_is_not_looked_at() {
+fn only_a_user_with_all_permissions_is_unrestricted() {
     assert!(User::default_user().is_unrestricted());
     assert!(user("+@all ~* &*").is_unrestricted() && user("off (+@all ~* &*)").is_unrestricted());
     for rules in ["+@all ~*", "+@all &*", "~* &* +@read", "~* &* +@all -debug", "+@all (~* &*)"] {
@@ -214,14 +221,14 @@ fn who_may_do_everything_is_not_looked_at() {
 }
 
 #[test]
-fn a_user_is_restored_from_what_is_stored() {
+fn a_user_round_trips_through_encoding() {
     for rules in [
         "on nopass ~* &* +@all -@dangerous",
         ">p ~a) &b) +get (~c( +@read) (&* +select|0)",
         "-shutdown +@all -save",
     ] {
-        let one = user(rules);
-        assert_eq!(User::decode(b"u", &one.encode()), one, "{rules}");
+        let subject = user(rules);
+        assert_eq!(User::decode(b"u", &subject.encode()), subject, "{rules}");
     }
     // By a later version, or damaged.
     let other = User::decode(
@@ -239,8 +246,8 @@ fn a_user_is_restored_from_what_is_stored() {
 }
 
 #[test]
-fn what_redis_has_and_gyre_has_not_is_not_in_the_table() {
-    for name in selector::ABSENT {
+fn unsupported_redis_commands_are_not_in_the_table() {
+    for name in selector::UNSUPPORTED_COMMANDS {
         assert!(table::by_full_name(name.as_bytes()).is_none(), "{name}");
     }
 }

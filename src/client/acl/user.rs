@@ -8,7 +8,7 @@ use subtle::ConstantTimeEq;
 
 use super::RuleError;
 use super::selector::{Denied, Selector, join};
-use crate::client::commands::words::{is, shown};
+use crate::client::commands::args::{is, printable};
 use crate::client::table::Command;
 
 /// The user of clients that have not given a user name.
@@ -32,11 +32,11 @@ pub struct User {
     pub id: UserId,
     pub name: Vec<u8>,
     /// Whether the user is enabled, so that clients can authenticate as it.
-    pub is_on: bool,
+    pub is_enabled: bool,
     /// Whether any password does.
     has_no_password: bool,
     /// What was said about values of RESTORE: nothing here depends on it.
-    sanitizing: &'static str,
+    sanitize_flag: &'static str,
     /// SHA-256 of each password, in hexadecimal digits.
     passwords: Vec<String>,
     /// What his own rules permit.
@@ -64,11 +64,11 @@ impl User {
         User {
             id: UserId::NONE,
             name: name.to_vec(),
-            is_on: false,
+            is_enabled: false,
             has_no_password: false,
-            sanitizing: "sanitize-payload",
+            sanitize_flag: "sanitize-payload",
             passwords: Vec::new(),
-            root: Selector::nothing(),
+            root: Selector::deny_all(),
             selectors: Vec::new(),
         }
     }
@@ -76,10 +76,10 @@ impl User {
     /// The user `default` in its initial state: enabled, without a password, and with all permissions.
     pub fn default_user() -> Arc<User> {
         static USER: LazyLock<Arc<User>> = LazyLock::new(|| {
-            let root = Selector::everything();
+            let root = Selector::allow_all();
             Arc::new(User {
                 id: UserId::DEFAULT,
-                is_on: true,
+                is_enabled: true,
                 has_no_password: true,
                 root,
                 ..User::new(DEFAULT)
@@ -90,9 +90,9 @@ impl User {
 
     /// Applies the rules of `ACL SETUSER`. The error is its reply; then some may have been applied, so call it on a copy.
     pub fn apply_all<'r>(&mut self, rules: impl IntoIterator<Item = &'r [u8]>) -> Result<(), String> {
-        for rule in merge(rules)? {
+        for rule in merge_selector_rules(rules)? {
             self.apply(&rule).map_err(|error| {
-                format!("ERR Error in ACL SETUSER modifier '{}': {}", shown(&rule), error.text())
+                format!("ERR Error in ACL SETUSER modifier '{}': {}", printable(&rule), error.text())
             })?;
         }
         Ok(())
@@ -101,20 +101,20 @@ impl User {
     fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
             [] => {}
-            _ if is(rule, "on") => self.is_on = true,
-            _ if is(rule, "off") => self.is_on = false,
+            _ if is(rule, "on") => self.is_enabled = true,
+            _ if is(rule, "off") => self.is_enabled = false,
             _ if is(rule, "nopass") => (self.has_no_password, self.passwords) = (true, Vec::new()),
             _ if is(rule, "resetpass") => (self.has_no_password, self.passwords) = (false, Vec::new()),
-            _ if is(rule, "skip-sanitize-payload") => self.sanitizing = "skip-sanitize-payload",
-            _ if is(rule, "sanitize-payload") => self.sanitizing = "sanitize-payload",
+            _ if is(rule, "skip-sanitize-payload") => self.sanitize_flag = "skip-sanitize-payload",
+            _ if is(rule, "sanitize-payload") => self.sanitize_flag = "sanitize-payload",
             _ if is(rule, "clearselectors") => self.selectors.clear(),
             _ if is(rule, "reset") => *self = self.without_rules(),
             [b'>', password @ ..] => self.add_password(hash(password)),
-            [b'#', digits @ ..] => self.add_password(checked(digits)?),
+            [b'#', digits @ ..] => self.add_password(parse_password_hash(digits)?),
             [b'<', password @ ..] => self.remove_password(&hash(password))?,
-            [b'!', digits @ ..] => self.remove_password(&checked(digits)?)?,
+            [b'!', digits @ ..] => self.remove_password(&parse_password_hash(digits)?)?,
             [b'(', inner @ .., b')'] => {
-                let mut selector = Selector::nothing();
+                let mut selector = Selector::deny_all();
                 inner
                     .split(u8::is_ascii_whitespace)
                     .filter(|rule| !rule.is_empty())
@@ -135,7 +135,7 @@ impl User {
     }
 
     fn remove_password(&mut self, hash: &str) -> Result<(), RuleError> {
-        let at = self.passwords.iter().position(|present| present == hash);
+        let at = self.passwords.iter().position(|existing| existing == hash);
         self.passwords.remove(at.ok_or(RuleError::NoSuchPassword)?);
         Ok(())
     }
@@ -148,10 +148,10 @@ impl User {
     }
 
     /// Whether a client can authenticate as this user with `password`.
-    pub fn lets_in(&self, password: &[u8]) -> bool {
+    pub fn accepts_password(&self, password: &[u8]) -> bool {
         let given = hash(password);
-        let is_known = |present: &String| bool::from(present.as_bytes().ct_eq(given.as_bytes()));
-        self.is_on && (self.has_no_password || self.passwords.iter().any(is_known))
+        let is_known = |existing: &String| bool::from(existing.as_bytes().ct_eq(given.as_bytes()));
+        self.is_enabled && (self.has_no_password || self.passwords.iter().any(is_known))
     }
 
     /// Whether any password does.
@@ -160,13 +160,13 @@ impl User {
     }
 
     /// Whether he gets in without a word.
-    pub fn is_open(&self) -> bool {
-        self.is_on && self.has_no_password
+    pub fn allows_anonymous_login(&self) -> bool {
+        self.is_enabled && self.has_no_password
     }
 
     /// Whether he may do everything.
     pub fn is_unrestricted(&self) -> bool {
-        self.all_selectors().any(Selector::is_everything)
+        self.all_selectors().any(Selector::allows_everything)
     }
 
     fn all_selectors(&self) -> impl Iterator<Item = &Selector> {
@@ -189,7 +189,11 @@ impl User {
     pub fn explain(&self, command: &Command, denied: Denied) -> String {
         match denied {
             Denied::Command => {
-                format!("User {} has no permissions to run the '{}' command", shown(&self.name), command.name)
+                format!(
+                    "User {} has no permissions to run the '{}' command",
+                    printable(&self.name),
+                    command.name
+                )
             }
             Denied::Key(_) => "No permissions to access a key".into(),
             Denied::Channel(_) => "No permissions to access a channel".into(),
@@ -198,7 +202,8 @@ impl User {
 
     /// Whether he may send it and read every key there is.
     pub fn may_read_all(&self, command: &Command, args: Args<'_>) -> bool {
-        self.all_selectors().any(|one| one.reads_all_keys() && one.check(command, args).is_ok())
+        self.all_selectors()
+            .any(|selector| selector.reads_all_keys() && selector.check(command, args).is_ok())
     }
 
     /// Whether a selector permits reading `key`.
@@ -207,14 +212,17 @@ impl User {
     }
 
     /// Whether he may listen to this channel, or to all of this pattern.
-    pub fn may_listen(&self, channel: &[u8], is_pattern: bool) -> bool {
+    pub fn may_subscribe(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.all_selectors().any(|selector| selector.has_channel(channel, is_pattern))
     }
 
     /// His flags, in the words of `ACL GETUSER`.
     pub fn flags(&self) -> impl Iterator<Item = &'static str> {
         let no_password = self.has_no_password.then_some("nopass");
-        [if self.is_on { "on" } else { "off" }].into_iter().chain(no_password).chain([self.sanitizing])
+        [if self.is_enabled { "on" } else { "off" }]
+            .into_iter()
+            .chain(no_password)
+            .chain([self.sanitize_flag])
     }
 
     pub fn passwords(&self) -> &[String] {
@@ -234,7 +242,8 @@ impl User {
 
     /// All rules that make him out of a new user, as `ACL LIST` shows them.
     pub fn describe(&self) -> Vec<u8> {
-        let selectors = self.selectors.iter().map(|one| [b"(", one.describe().as_slice(), b")"].concat());
+        let selectors =
+            self.selectors.iter().map(|selector| [b"(", selector.describe().as_slice(), b")"].concat());
         join([self.describe_root()].into_iter().chain(selectors))
     }
 
@@ -256,7 +265,7 @@ impl User {
             applied.unwrap_or_else(warn);
         }
         for line in lines {
-            let mut selector = Selector::nothing();
+            let mut selector = Selector::deny_all();
             line.for_each(|rule| selector.restore(rule).unwrap_or_else(warn));
             user.selectors.push(selector);
         }
@@ -265,7 +274,7 @@ impl User {
 }
 
 /// The rules, each selector as one: it may have come in several arguments.
-fn merge<'r>(rules: impl IntoIterator<Item = &'r [u8]>) -> Result<Vec<Vec<u8>>, String> {
+fn merge_selector_rules<'r>(rules: impl IntoIterator<Item = &'r [u8]>) -> Result<Vec<Vec<u8>>, String> {
     let (mut merged, mut open) = (Vec::new(), None);
     for rule in rules {
         let Some((first, mut selector)) = open.take() else {
@@ -286,7 +295,7 @@ fn merge<'r>(rules: impl IntoIterator<Item = &'r [u8]>) -> Result<Vec<Vec<u8>>, 
     match open {
         None => Ok(merged),
         Some((first, _)) => {
-            Err(format!("ERR Unmatched parenthesis in acl selector starting at '{}'.", shown(first)))
+            Err(format!("ERR Unmatched parenthesis in acl selector starting at '{}'.", printable(first)))
         }
     }
 }
@@ -296,7 +305,7 @@ fn hash(password: &[u8]) -> String {
     Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn checked(digits: &[u8]) -> Result<String, RuleError> {
+fn parse_password_hash(digits: &[u8]) -> Result<String, RuleError> {
     let is_hash = digits.len() == 64 && digits.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-    String::from_utf8(digits.to_vec()).ok().filter(|_| is_hash).ok_or(RuleError::NotAHash)
+    String::from_utf8(digits.to_vec()).ok().filter(|_| is_hash).ok_or(RuleError::InvalidPasswordHash)
 }

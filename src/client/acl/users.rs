@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use gyre_storage::{Kind, Record};
+use gyre_storage::{ElementKind, Record};
 use hashbrown::HashMap;
 
 use super::log::AclLog;
@@ -22,13 +22,13 @@ pub const USERS_DB: u8 = FUNCTIONS_DB;
 pub const USERS: &[u8] = b"users";
 
 /// Whether this is the key that holds the users.
-pub fn has_users(db: u8, key: &[u8]) -> bool {
+pub fn is_users_key(db: u8, key: &[u8]) -> bool {
     (db, key) == (USERS_DB, USERS)
 }
 
 /// The names and encoded users in `record`, a record of the key [`USERS`].
 pub fn entries(record: &Record) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let elements = record.elements().into_iter().flat_map(|all| all.iter(Kind::Hash, 0));
+    let elements = record.elements().into_iter().flat_map(|all| all.iter(ElementKind::Hash, 0));
     elements.map(|element| (element.name(), element.value()))
 }
 
@@ -91,28 +91,28 @@ impl Users {
     pub fn all(&self, config: &Config) -> Vec<Arc<User>> {
         let snapshot = self.snapshot.load();
         let users = snapshot.iter().flat_map(|snapshot| snapshot.by_name.values());
-        users.map(|user| configured(user, config)).collect()
+        users.map(|user| with_requirepass(user, config)).collect()
     }
 
     /// The user `name`, as [`Users::all`] lists it.
     pub fn find(&self, name: &[u8], config: &Config) -> Option<Arc<User>> {
-        self.get(name).map(|user| configured(&user, config))
+        self.get(name).map(|user| with_requirepass(&user, config))
     }
 
     /// The user of a client that sends no credentials; `None` if clients must authenticate.
     pub fn anonymous(&self, config: &Config) -> Option<Arc<User>> {
-        self.get(DEFAULT).filter(|user| user.is_open() && config.requirepass.is_empty())
+        self.get(DEFAULT).filter(|user| user.allows_anonymous_login() && config.requirepass.is_empty())
     }
 
     /// The user `name`, if it is enabled and accepts `password`.
     pub fn log_in(&self, name: &[u8], password: &[u8], config: &Config) -> Option<Arc<User>> {
         let user = self.get(name)?;
-        configured(&user, config).lets_in(password).then_some(user)
+        with_requirepass(&user, config).accepts_password(password).then_some(user)
     }
 }
 
 /// `user` with `requirepass` as an additional password, if it is `default` and that setting is not empty.
-fn configured(user: &Arc<User>, config: &Config) -> Arc<User> {
+fn with_requirepass(user: &Arc<User>, config: &Config) -> Arc<User> {
     if user.name != DEFAULT || config.requirepass.is_empty() {
         return Arc::clone(user);
     }

@@ -5,22 +5,24 @@ use std::rc::Rc;
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_protocol::{Args, Reply, Resp, integer};
 
-use crate::client::acl::log::Entry;
+use crate::client::acl::log::AclLogEntry;
 use crate::client::acl::refresh::refresh;
 use crate::client::acl::selector::{Selector, has_spaces};
 use crate::client::acl::users::{USERS, USERS_DB, entries};
 use crate::client::acl::{DEFAULT, Denied, User};
-use crate::client::commands::words::{is, number, refusal, shown, too_many_options};
-use crate::client::commands::{Answer, Arguments, CommandError, Context, Immediate, elements};
-use crate::client::jobs::Job;
+use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
+use crate::client::commands::{
+    Arguments, CommandContext, CommandError, CommandResult, ImmediateContext, elements,
+};
 use crate::client::settings::Levels;
 use crate::client::table;
+use crate::client::transaction_request::TransactionRequest;
 
 const BITS_DEFAULT: i64 = 256;
 const BITS_MAX: i64 = 4096;
 /// How many entries `ACL LOG` answers when it is not told.
 const ENTRIES_DEFAULT: usize = 10;
-const WRONG_BITS: CommandError = CommandError::text(
+const INVALID_BITS: CommandError = CommandError::text(
     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
 );
 
@@ -31,14 +33,14 @@ pub fn changes_users(args: &Arguments) -> bool {
 
 /// The context for a transaction that changes the users. Its levels are at least STRICT QUORUM, whatever the
 /// connection has chosen: nodes read the users from a majority of their replicas.
-pub fn with_majority(cx: &Context) -> Context {
+pub fn with_majority(cx: &CommandContext) -> CommandContext {
     let Levels { read, write, .. } = cx.levels();
     let (read, write) = (read.max(Consistency::Quorum), write.max(Consistency::Quorum));
-    cx.at(Levels { read, write, quorums: Quorums::Strict })
+    cx.with_levels(Levels { read, write, quorums: Quorums::Strict })
 }
 
 /// `ACL SETUSER name [rule …]`. When it answers all nodes that are up go by it.
-pub async fn setuser(cx: &Context, args: &Arguments) -> Answer {
+pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let name = args.get(2);
     if has_spaces(name) {
         return Err(CommandError::text("ERR Usernames can't contain spaces or null characters"));
@@ -51,13 +53,13 @@ pub async fn setuser(cx: &Context, args: &Arguments) -> Answer {
     let all = cx.shared().users.record().unwrap_or_default().merge(&read);
     let stored = entries(&all).find(|(stored, _)| *stored == name);
     let mut user = stored.map_or_else(|| User::create(name), |(_, rules)| User::decode(name, rules));
-    user.apply_all(args.from(3)).map_err(refusal)?;
+    user.apply_all(args.from(3)).map_err(text_error)?;
     elements::run_at(cx, USERS_DB, USERS, b"hset", &[name, &user.encode()]).await?;
     Ok(Reply::Ok)
 }
 
 /// `ACL DELUSER name …`: how many there were. Their connections are closed.
-pub async fn deluser(cx: &Context, args: &Arguments) -> Answer {
+pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if args.from(2).any(|name| name == DEFAULT) {
         return Err(CommandError::text("ERR The 'default' user cannot be removed"));
     }
@@ -68,13 +70,13 @@ pub async fn deluser(cx: &Context, args: &Arguments) -> Answer {
     elements::run_at(cx, USERS_DB, USERS, b"hdel", &names).await.map(elements::reply)
 }
 
-async fn as_transaction(cx: &Context, args: &Arguments) -> Reply {
+async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let cx = &with_majority(cx);
-    Rc::new(Job::of(cx, Resp::Two, args.clone())).submit(cx).await
+    Rc::new(TransactionRequest::of(cx, Resp::Two, args.clone())).submit(cx).await
 }
 
 /// `ACL LOAD`: reads the users now, and not within a second.
-pub async fn load(cx: &Context) -> Answer {
+pub async fn load(cx: &CommandContext) -> CommandResult {
     if refresh(cx.worker(), &cx.shared().users).await {
         return Ok(Reply::Ok);
     }
@@ -82,7 +84,7 @@ pub async fn load(cx: &Context) -> Answer {
 }
 
 /// `ACL GETUSER name`.
-pub fn getuser(cx: &Immediate<'_>, args: Args<'_>) -> Reply {
+pub fn getuser(cx: &ImmediateContext<'_>, args: Args<'_>) -> Reply {
     let Some(user) = cx.shared.users.find(args.arg(2), &cx.node.config.load()) else { return Reply::Null };
     let (root, selectors) = user.selectors();
     let mut fields = vec![
@@ -104,30 +106,30 @@ fn permissions(selector: &Selector) -> [(&'static str, Reply); 3] {
 }
 
 /// `ACL LIST`: a line of rules for each user.
-pub fn list(cx: &Immediate<'_>) -> Reply {
+pub fn list(cx: &ImmediateContext<'_>) -> Reply {
     let line = |user: &User| [b"user ", user.name.as_slice(), b" ", &user.describe()].concat();
     let all = cx.shared.users.all(&cx.node.config.load());
     Reply::Array(all.iter().map(|user| Reply::Bulk(line(user))).collect())
 }
 
 /// `ACL USERS`: their names.
-pub fn users(cx: &Immediate<'_>) -> Reply {
+pub fn users(cx: &ImmediateContext<'_>) -> Reply {
     let all = cx.shared.users.all(&cx.node.config.load());
     Reply::Array(all.iter().map(|user| Reply::bulk(user.name.as_slice())).collect())
 }
 
 /// `ACL WHOAMI`.
-pub fn whoami(cx: &Immediate<'_>) -> Reply {
+pub fn whoami(cx: &ImmediateContext<'_>) -> Reply {
     Reply::bulk(cx.settings.user.name.as_slice())
 }
 
 /// `ACL CAT [category]`.
-pub fn cat(args: Args<'_>) -> Answer {
+pub fn cat(args: Args<'_>) -> CommandResult {
     let names: Vec<&str> = match args.len() {
         2 => table::category_names().to_vec(),
         3 => {
             let members = table::in_category(args.arg(2));
-            let unknown = || refusal(format!("ERR Unknown category '{}'", shown(args.arg(2))));
+            let unknown = || text_error(format!("ERR Unknown category '{}'", printable(args.arg(2))));
             members.ok_or_else(unknown)?.map(|command| command.name).collect()
         }
         _ => return Err(too_many_options(args.arg(0), args.arg(1))),
@@ -136,19 +138,22 @@ pub fn cat(args: Args<'_>) -> Answer {
 }
 
 /// `ACL GENPASS [bits]`.
-pub fn genpass(args: Args<'_>) -> Answer {
+pub fn genpass(args: Args<'_>) -> CommandResult {
     let bits = match args.len() {
         2 => BITS_DEFAULT,
         3 => integer(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?,
         _ => return Err(too_many_options(args.arg(0), args.arg(1))),
     };
-    let digits =
-        usize::try_from(bits).ok().filter(|_| (1..=BITS_MAX).contains(&bits)).ok_or(WRONG_BITS)?.div_ceil(4);
+    let digits = usize::try_from(bits)
+        .ok()
+        .filter(|_| (1..=BITS_MAX).contains(&bits))
+        .ok_or(INVALID_BITS)?
+        .div_ceil(4);
     Ok(Reply::text((0..digits).map(|_| format!("{:x}", rand::random::<u8>() & 15)).collect::<String>()))
 }
 
 /// `ACL LOG [count | RESET]`.
-pub fn log(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
+pub fn log(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let log = &cx.shared.users.log;
     let count = match (args.len(), args.arg(2)) {
         (2, _) => ENTRIES_DEFAULT,
@@ -159,20 +164,20 @@ pub fn log(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
         (3, count) => usize::try_from(integer(count).ok_or(CommandError::NOT_AN_INTEGER)?).unwrap_or(0),
         _ => return Err(too_many_options(args.arg(0), args.arg(1))),
     };
-    Ok(Reply::Array(log.latest(count).into_iter().map(|entry| shown_entry(entry, cx.now.wall.0)).collect()))
+    Ok(Reply::Array(log.latest(count).into_iter().map(|entry| entry_reply(entry, cx.now.wall.0)).collect()))
 }
 
-fn shown_entry(entry: Entry, now_ms: u64) -> Reply {
-    let Entry { id, count, refusal, first, last } = entry;
+fn entry_reply(entry: AclLogEntry, now_ms: u64) -> Reply {
+    let AclLogEntry { id, count, violation, first, last } = entry;
     let age_seconds = now_ms.saturating_sub(last.0) as f64 / 1_000.0;
     Reply::map([
         ("count", number(count)),
-        ("reason", Reply::text(refusal.reason)),
-        ("context", Reply::text(refusal.origin.name())),
-        ("object", Reply::Bulk(refusal.object)),
-        ("username", Reply::Bulk(refusal.user)),
+        ("reason", Reply::text(violation.reason)),
+        ("context", Reply::text(violation.origin.name())),
+        ("object", Reply::Bulk(violation.object)),
+        ("username", Reply::Bulk(violation.user)),
         ("age-seconds", Reply::Double(age_seconds)),
-        ("client-info", Reply::Bulk(refusal.client)),
+        ("client-info", Reply::Bulk(violation.client)),
         ("entry-id", number(id)),
         ("timestamp-created", number(first.0)),
         ("timestamp-last-updated", number(last.0)),
@@ -180,16 +185,16 @@ fn shown_entry(entry: Entry, now_ms: u64) -> Reply {
 }
 
 /// `ACL DRYRUN name command [arg …]`: `OK`, or why not.
-pub fn dryrun(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
+pub fn dryrun(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let (name, request) = (args.arg(2), args.from(3));
     let Some(user) = cx.shared.users.get(name) else {
-        return Err(refusal(format!("ERR User '{}' not found", shown(name))));
+        return Err(text_error(format!("ERR User '{}' not found", printable(name))));
     };
-    let Some(command) = table::named(request) else {
-        return Err(refusal(format!("ERR Command '{}' not found", shown(request.arg(0)))));
+    let Some(command) = table::find_by_args(request) else {
+        return Err(text_error(format!("ERR Command '{}' not found", printable(request.arg(0)))));
     };
-    if !command.accepts(request.len()) {
-        return Err(refusal(format!("ERR wrong number of arguments for '{}' command", command.name)));
+    if !command.accepts_arg_count(request.len()) {
+        return Err(text_error(format!("ERR wrong number of arguments for '{}' command", command.name)));
     }
     let (kind, index) = match user.check(command, request) {
         Ok(()) => return Ok(Reply::Ok),
@@ -197,6 +202,6 @@ pub fn dryrun(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
         Err(Denied::Key(index)) => ("key", index),
         Err(Denied::Channel(index)) => ("channel", index),
     };
-    let (name, object) = (shown(name), shown(request.arg(index)));
+    let (name, object) = (printable(name), printable(request.arg(index)));
     Ok(Reply::text(format!("User {name} has no permissions to access the '{object}' {kind}")))
 }

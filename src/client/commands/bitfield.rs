@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use gyre_cluster::modify::Modify;
-use gyre_cluster::modify::bitfield::{BitAction, BitField, BitStep, Overflow};
+use gyre_cluster::rmw::Rmw;
+use gyre_cluster::rmw::bitfield::{BitAction, BitField, BitStep, Overflow};
 use gyre_protocol::Reply;
 use gyre_storage::{CHUNK_BYTES, parse_integer};
 
+use crate::client::commands::args::is;
 use crate::client::commands::options::{BAD_BIT_OFFSET, integer, parse_bit_offset};
-use crate::client::commands::value::{modify, with_text};
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::value::{rmw, with_text};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 const BAD_TYPE: CommandError = CommandError::text(
@@ -20,7 +20,7 @@ const BAD_OVERFLOW: CommandError = CommandError::text("ERR Invalid OVERFLOW type
 const ONLY_GET: CommandError = CommandError::text("ERR BITFIELD_RO only supports the GET subcommand");
 
 /// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET|INCRBY type offset value …]`. Where it only reads it is a read.
-pub async fn bitfield(cx: &Context, args: &Arguments) -> Answer {
+pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let steps = parse(args, cx.string_bytes_max())?;
     if steps.iter().all(|step| step.action == BitAction::Get) {
         return read(cx, args.get(1), &steps).await;
@@ -29,7 +29,7 @@ pub async fn bitfield(cx: &Context, args: &Arguments) -> Answer {
     footprint.add_values(cx, touched_bytes(&steps))?;
     let mut bytes = Vec::new();
     steps.iter().for_each(|step| step.encode(&mut bytes));
-    modify(cx, args.get(1), Modify::BitField { steps: &bytes }).await
+    rmw(cx, args.get(1), Rmw::BitField { steps: &bytes }).await
 }
 
 /// The memory that it takes to rewrite the chunks that `steps` touch, in bytes, as a [`Footprint`] counts values.
@@ -43,7 +43,7 @@ fn touched_bytes(steps: &[BitStep]) -> usize {
 }
 
 /// `BITFIELD_RO key [GET type offset …]`.
-pub async fn bitfield_ro(cx: &Context, args: &Arguments) -> Answer {
+pub async fn bitfield_ro(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let steps = parse(args, cx.string_bytes_max())?;
     if steps.iter().any(|step| step.action != BitAction::Get) {
         return Err(ONLY_GET);
@@ -51,7 +51,7 @@ pub async fn bitfield_ro(cx: &Context, args: &Arguments) -> Answer {
     read(cx, args.get(1), &steps).await
 }
 
-async fn read(cx: &Context, key: &[u8], steps: &[BitStep]) -> Answer {
+async fn read(cx: &CommandContext, key: &[u8], steps: &[BitStep]) -> CommandResult {
     with_text(cx, key, |text| {
         let text = text.unwrap_or_default();
         Reply::Array(steps.iter().map(|step| Reply::Integer(step.field.get_of(text))).collect())
@@ -62,38 +62,38 @@ async fn read(cx: &Context, key: &[u8], steps: &[BitStep]) -> Answer {
 /// The subcommands, of a string of at most `bytes_max`.
 fn parse(args: &Arguments, bytes_max: u64) -> Result<Vec<BitStep>, CommandError> {
     let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
-    let mut words = args.from(2);
-    while let Some(word) = words.next() {
-        let (action, operands) = match words.len() {
-            2.. if is(word, "get") => (BitAction::Get, 2),
-            3.. if is(word, "set") => (BitAction::Set, 3),
-            3.. if is(word, "incrby") => (BitAction::Add, 3),
-            1.. if is(word, "overflow") => {
-                overflow = parse_overflow(words.next().unwrap_or_default())?;
+    let mut tokens = args.from(2);
+    while let Some(token) = tokens.next() {
+        let (action, operands) = match tokens.len() {
+            2.. if is(token, "get") => (BitAction::Get, 2),
+            3.. if is(token, "set") => (BitAction::Set, 3),
+            3.. if is(token, "incrby") => (BitAction::Add, 3),
+            1.. if is(token, "overflow") => {
+                overflow = parse_overflow(tokens.next().unwrap_or_default())?;
                 continue;
             }
             _ => return Err(CommandError::SYNTAX),
         };
-        let field = parse_field(&mut words, bytes_max)?;
-        let operand = if operands == 3 { integer(words.next().unwrap_or_default())? } else { 0 };
+        let field = parse_field(&mut tokens, bytes_max)?;
+        let operand = if operands == 3 { integer(tokens.next().unwrap_or_default())? } else { 0 };
         steps.push(BitStep { field, action, overflow, operand });
     }
     Ok(steps)
 }
 
-fn parse_overflow(word: &[u8]) -> Result<Overflow, CommandError> {
+fn parse_overflow(token: &[u8]) -> Result<Overflow, CommandError> {
     [("wrap", Overflow::Wrap), ("sat", Overflow::Saturate), ("fail", Overflow::Fail)]
         .into_iter()
-        .find_map(|(name, overflow)| is(word, name).then_some(overflow))
+        .find_map(|(name, overflow)| is(token, name).then_some(overflow))
         .ok_or(BAD_OVERFLOW)
 }
 
 /// `i8 100`, or `i8 #12` for the twelfth field of that width.
 fn parse_field<'a>(
-    words: &mut impl Iterator<Item = &'a [u8]>,
+    tokens: &mut impl Iterator<Item = &'a [u8]>,
     bytes_max: u64,
 ) -> Result<BitField, CommandError> {
-    let (kind, place) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let (kind, offset_arg) = (tokens.next().unwrap_or_default(), tokens.next().unwrap_or_default());
     let (is_signed, width) = match kind {
         [b'i', width @ ..] => (true, width),
         [b'u', width @ ..] => (false, width),
@@ -103,7 +103,7 @@ fn parse_field<'a>(
     if !(1..=63 + u8::from(is_signed)).contains(&bits) {
         return Err(BAD_TYPE);
     }
-    let offset = match place {
+    let offset = match offset_arg {
         [b'#', index @ ..] => {
             let index = parse_bit_offset(index, bytes_max)?;
             index.checked_mul(bits.into()).filter(|offset| offset >> 3 < bytes_max).ok_or(BAD_BIT_OFFSET)?
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_overflow_holds_for_what_follows_it() {
+    fn overflow_applies_to_the_following_subcommands() {
         let steps = parsed("incrby i8 #2 -1 OVERFLOW sat SET u63 3 7 get i64 0").unwrap();
         let field = BitField { is_signed: true, bits: 8, offset: 16 };
         let first = BitStep { field, action: BitAction::Add, overflow: Overflow::Wrap, operand: -1 };
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_words_are_refused_as_in_redis() {
+    fn invalid_arguments_are_rejected_as_in_redis() {
         for line in ["get u64 0", "get i65 0", "get u0 0", "get x8 0", "get i 0", "get u08 0"] {
             assert_eq!(parsed(line), Err(BAD_TYPE), "{line}");
         }

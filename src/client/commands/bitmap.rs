@@ -6,7 +6,7 @@ use std::ops::Range;
 
 /// What a range counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Unit {
+pub enum RangeUnit {
     #[default]
     Byte,
     Bit,
@@ -26,14 +26,14 @@ impl BitRange {
     }
 
     /// What `start` to `end` (inclusive, negative from the end) means in a string of `length` bytes; `None` if that is empty.
-    pub fn of(length: usize, start: i64, end: i64, unit: Unit) -> Option<BitRange> {
-        let scale = if unit == Unit::Bit { 1 } else { 8 };
+    pub fn of(length: usize, start: i64, end: i64, unit: RangeUnit) -> Option<BitRange> {
+        let scale = if unit == RangeUnit::Bit { 1 } else { 8 };
         let (start, end) = clamp(length * 8 / scale, start, end)?;
         Some(BitRange { start: start * scale, end: end * scale })
     }
 
     /// The bytes that it touches, and the range as it stands in those.
-    pub fn in_its_bytes(self) -> (Range<usize>, BitRange) {
+    pub fn split_byte_range(self) -> (Range<usize>, BitRange) {
         let bytes = self.start / 8..self.end.div_ceil(8);
         let before = bytes.start * 8;
         (bytes, BitRange { start: self.start - before, end: self.end - before })
@@ -66,7 +66,7 @@ pub fn bit_at(bytes: &[u8], offset: u64) -> bool {
 
 /// How many bits of `range` are set.
 pub fn count(bytes: &[u8], range: BitRange) -> u64 {
-    let (head, body, tail) = cut(bytes, range);
+    let (head, body, tail) = split_range(bytes, range);
     let ends = head.map_or(0, masked_ones) + tail.map_or(0, masked_ones);
     let (words, rest) = body.as_chunks::<8>();
     let in_words: u64 = words.iter().map(|word| u64::from(u64::from_le_bytes(*word).count_ones())).sum();
@@ -76,7 +76,7 @@ pub fn count(bytes: &[u8], range: BitRange) -> u64 {
 
 /// The position of the first bit of `range` that equals `bit`.
 pub fn position(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
-    let (head, body, tail) = cut(bytes, range);
+    let (head, body, tail) = split_range(bytes, range);
     let first_byte = range.start / 8;
     let found = |index: usize, byte: u8, mask: u8| {
         let hit = if bit { byte & mask } else { !byte & mask };
@@ -93,10 +93,10 @@ pub fn position(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
 }
 
 /// A byte of which only the bits of a mask belong to a range.
-type Partial = Option<(u8, u8)>;
+type PartialByte = Option<(u8, u8)>;
 
 /// The range as a partial first byte, whole bytes, and a partial last byte.
-fn cut(bytes: &[u8], range: BitRange) -> (Partial, &[u8], Partial) {
+fn split_range(bytes: &[u8], range: BitRange) -> (PartialByte, &[u8], PartialByte) {
     let at = |index: usize| bytes.get(index).copied().unwrap_or_default();
     let (first, last) = (range.start / 8, range.end / 8);
     let front_mask = 0xffu8 >> (range.start % 8);
@@ -116,7 +116,7 @@ fn masked_ones((byte, mask): (u8, u8)) -> u64 {
 
 /// What BITOP does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum BitOperation {
     And,
     Or,
     /// An odd number of sources.
@@ -125,17 +125,22 @@ pub enum Operation {
     Not,
 }
 
-impl Operation {
-    pub fn of_name(name: &[u8]) -> Option<Operation> {
-        [("and", Operation::And), ("or", Operation::Or), ("xor", Operation::Xor), ("not", Operation::Not)]
-            .into_iter()
-            .find_map(|(word, operation)| name.eq_ignore_ascii_case(word.as_bytes()).then_some(operation))
+impl BitOperation {
+    pub fn of_name(name: &[u8]) -> Option<BitOperation> {
+        [
+            ("and", BitOperation::And),
+            ("or", BitOperation::Or),
+            ("xor", BitOperation::Xor),
+            ("not", BitOperation::Not),
+        ]
+        .into_iter()
+        .find_map(|(word, operation)| name.eq_ignore_ascii_case(word.as_bytes()).then_some(operation))
     }
 }
 
 /// The result of a BITOP, built from one source at a time. Shorter sources are padded with zeros.
 pub struct Combination {
-    operation: Operation,
+    operation: BitOperation,
     bytes: Vec<u8>,
     /// All bytes from here on are zero because of an AND, so later sources skip them.
     end: usize,
@@ -143,8 +148,8 @@ pub struct Combination {
 
 impl Combination {
     /// The identity of `operation`. `length` is that of the longest source.
-    pub fn new(operation: Operation, length: usize) -> Combination {
-        let identity = if matches!(operation, Operation::And | Operation::Not) { 0xff } else { 0 };
+    pub fn new(operation: BitOperation, length: usize) -> Combination {
+        let identity = if matches!(operation, BitOperation::And | BitOperation::Not) { 0xff } else { 0 };
         Combination { operation, bytes: vec![identity; length], end: length }
     }
 
@@ -152,14 +157,14 @@ impl Combination {
     pub fn add(&mut self, source: &[u8], times: usize) {
         let pairs = self.bytes.iter_mut().zip(source);
         match self.operation {
-            Operation::And => {
+            BitOperation::And => {
                 pairs.for_each(|(byte, other)| *byte &= other);
                 self.bytes.get_mut(source.len()..self.end).unwrap_or_default().fill(0);
                 self.end = self.end.min(source.len());
             }
-            Operation::Or => pairs.for_each(|(byte, other)| *byte |= other),
-            Operation::Xor if times.is_multiple_of(2) => {}
-            Operation::Xor | Operation::Not => pairs.for_each(|(byte, other)| *byte ^= other),
+            BitOperation::Or => pairs.for_each(|(byte, other)| *byte |= other),
+            BitOperation::Xor if times.is_multiple_of(2) => {}
+            BitOperation::Xor | BitOperation::Not => pairs.for_each(|(byte, other)| *byte ^= other),
         }
     }
 
@@ -175,7 +180,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn ranges_are_cut_as_in_redis() {
+    fn ranges_are_clamped_as_in_redis() {
         assert_eq!(clamp(5, 0, -1), Some((0, 5)));
         assert_eq!(clamp(5, -3, -1), Some((2, 5)));
         assert_eq!(clamp(5, -100, 100), Some((0, 5)));
@@ -195,9 +200,9 @@ mod tests {
         let of =
             |start, end, unit| count(b"foobar", BitRange::of(b"foobar".len(), start, end, unit).unwrap());
         assert_eq!(count(b"foobar", BitRange::all(b"foobar".len())), 26);
-        assert_eq!(of(0, 0, Unit::Byte), 4);
-        assert_eq!(of(1, 1, Unit::Byte), 6);
-        assert_eq!(of(5, 30, Unit::Bit), 17);
+        assert_eq!(of(0, 0, RangeUnit::Byte), 4);
+        assert_eq!(of(1, 1, RangeUnit::Byte), 6);
+        assert_eq!(of(5, 30, RangeUnit::Bit), 17);
         assert_eq!(count(b"", BitRange::all(b"".len())), 0);
     }
 
@@ -206,13 +211,16 @@ mod tests {
         let bytes = b"\xff\xf0\x00";
         assert_eq!(position(bytes, BitRange::all(bytes.len()), false), Some(12));
         let bytes = b"\x00\xff\xf0";
-        assert_eq!(position(bytes, BitRange::of(bytes.len(), 2, -1, Unit::Byte).unwrap(), true), Some(16));
-        assert_eq!(position(bytes, BitRange::of(bytes.len(), 7, 15, Unit::Bit).unwrap(), true), Some(8));
+        assert_eq!(
+            position(bytes, BitRange::of(bytes.len(), 2, -1, RangeUnit::Byte).unwrap(), true),
+            Some(16)
+        );
+        assert_eq!(position(bytes, BitRange::of(bytes.len(), 7, 15, RangeUnit::Bit).unwrap(), true), Some(8));
         assert_eq!(position(b"\0\0", BitRange::all(b"\0\0".len()), true), None);
         assert_eq!(position(b"\xff", BitRange::all(b"\xff".len()), false), None);
     }
 
-    fn combine(operation: Operation, sources: &[Vec<u8>]) -> Vec<u8> {
+    fn combine(operation: BitOperation, sources: &[Vec<u8>]) -> Vec<u8> {
         let mut result = Combination::new(operation, sources.iter().map(Vec::len).max().unwrap_or(0));
         sources.iter().for_each(|source| result.add(source, 1));
         result.into_bytes()
@@ -221,14 +229,14 @@ mod tests {
     #[test]
     fn strings_are_combined_up_to_the_longest() {
         let sources = [b"abc".to_vec(), b"a".to_vec()];
-        assert_eq!(combine(Operation::And, &sources), b"a\0\0");
-        assert_eq!(combine(Operation::Or, &sources), b"abc");
-        assert_eq!(combine(Operation::Xor, &sources), b"\0bc");
-        assert_eq!(combine(Operation::And, &[b"a".to_vec(), b"abc".to_vec()]), b"a\0\0");
-        assert_eq!(combine(Operation::Not, &[b"\x0f".to_vec()]), b"\xf0");
-        assert_eq!(combine(Operation::Or, &[vec![], vec![]]), b"");
-        assert_eq!(Operation::of_name(b"xOr"), Some(Operation::Xor));
-        assert_eq!(Operation::of_name(b"nand"), None);
+        assert_eq!(combine(BitOperation::And, &sources), b"a\0\0");
+        assert_eq!(combine(BitOperation::Or, &sources), b"abc");
+        assert_eq!(combine(BitOperation::Xor, &sources), b"\0bc");
+        assert_eq!(combine(BitOperation::And, &[b"a".to_vec(), b"abc".to_vec()]), b"a\0\0");
+        assert_eq!(combine(BitOperation::Not, &[b"\x0f".to_vec()]), b"\xf0");
+        assert_eq!(combine(BitOperation::Or, &[vec![], vec![]]), b"");
+        assert_eq!(BitOperation::of_name(b"xOr"), Some(BitOperation::Xor));
+        assert_eq!(BitOperation::of_name(b"nand"), None);
     }
 
     fn naive(bytes: &[u8], start: u64, end: u64) -> Vec<bool> {
@@ -244,7 +252,7 @@ mod tests {
         ) {
             let last = i64::try_from(bytes.len()).unwrap() * 8 - 1;
             let (start, end) = (a.min(b).min(last), a.max(b).min(last));
-            let range = BitRange::of(bytes.len(), start, end, Unit::Bit).unwrap();
+            let range = BitRange::of(bytes.len(), start, end, RangeUnit::Bit).unwrap();
             let start = start.unsigned_abs();
             let bits = naive(&bytes, start, end.unsigned_abs());
             prop_assert_eq!(count(&bytes, range), bits.iter().filter(|bit| **bit).count() as u64);

@@ -1,33 +1,33 @@
 //! Bit commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP.
 
-use gyre_cluster::modify::{ExpiryChange, Modify, SetCondition};
+use gyre_cluster::rmw::{ExpiryChange, Rmw, SetCondition};
 use gyre_protocol::Reply;
-use gyre_storage::{Form, Record};
+use gyre_storage::{Record, StringEncoding};
 
-use crate::client::commands::bitmap::{self, BitRange, Combination, Operation, Unit, is_backward};
+use crate::client::commands::args::{is, number};
+use crate::client::commands::bitmap::{self, BitOperation, BitRange, Combination, RangeUnit, is_backward};
 use crate::client::commands::options::{self, integer};
 use crate::client::commands::records::Records;
-use crate::client::commands::value::{modify, string_len, string_of, with_text};
-use crate::client::commands::words::{is, number};
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::value::{rmw, string_len, string_of, with_text};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument must be 1 or 0.");
-const NOT_OF_MANY: CommandError =
+const NOT_NEEDS_ONE_SOURCE: CommandError =
     CommandError::text("ERR BITOP NOT must be called with a single source key.");
 
 /// A BITOP with a result this long lets other clients run after each source.
 const YIELD_BYTES: usize = 1 << 20;
 
 /// `SETBIT key offset value`.
-pub async fn setbit(cx: &Context, args: &Arguments) -> Answer {
+pub async fn setbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let offset = options::parse_bit_offset(args.get(2), cx.string_bytes_max())?;
     let bit = options::parse_bit(args.get(3))?;
-    modify(cx, args.get(1), Modify::SetBit { offset, bit }).await
+    rmw(cx, args.get(1), Rmw::SetBit { offset, bit }).await
 }
 
 /// `GETBIT key offset`.
-pub async fn getbit(cx: &Context, args: &Arguments) -> Answer {
+pub async fn getbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let offset = options::parse_bit_offset(args.get(2), cx.string_bytes_max())?;
     let byte = usize::try_from(offset / 8).unwrap_or(usize::MAX);
     with_text(cx, args.get(1), |text| {
@@ -38,7 +38,7 @@ pub async fn getbit(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `BITCOUNT key [start end [BYTE|BIT]]`. As in Redis, a range is not looked at where there is no string.
-pub async fn bitcount(cx: &Context, args: &Arguments) -> Answer {
+pub async fn bitcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
     with_text(cx, args.get(1), |text| {
         let Some(text) = text else { return Ok(Reply::Integer(0)) };
         let range = match args.len() {
@@ -50,7 +50,7 @@ pub async fn bitcount(cx: &Context, args: &Arguments) -> Answer {
             _ => return Err(CommandError::SYNTAX),
         };
         let count = |(bytes, range)| bitmap::count(&text.get(bytes), range);
-        Ok(number(range.map(BitRange::in_its_bytes).map_or(0, count)))
+        Ok(number(range.map(BitRange::split_byte_range).map_or(0, count)))
     })
     .await?
 }
@@ -58,7 +58,7 @@ pub async fn bitcount(cx: &Context, args: &Arguments) -> Answer {
 /// `BITPOS key bit [start [end [BYTE|BIT]]]`.
 ///
 /// A string is followed by zeros for ever: so a zero is found behind it, unless `end` was given.
-pub async fn bitpos(cx: &Context, args: &Arguments) -> Answer {
+pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let bit = match integer(args.get(2))? {
         0 => false,
         1 => true,
@@ -75,7 +75,7 @@ pub async fn bitpos(cx: &Context, args: &Arguments) -> Answer {
         let Some(range) = BitRange::of(text.len(), start, end.unwrap_or(-1), unit) else {
             return Ok(Reply::Integer(-1));
         };
-        let (bytes, range) = range.in_its_bytes();
+        let (bytes, range) = range.split_byte_range();
         let before = bytes.start as u64 * 8;
         Ok(match bitmap::position(&text.get(bytes), range, bit) {
             Some(position) => number(before + position),
@@ -87,34 +87,34 @@ pub async fn bitpos(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `BITOP AND|OR|XOR|NOT destination key …`.
-pub async fn bitop(cx: &Context, args: &Arguments) -> Answer {
-    let operation = Operation::of_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
-    if operation == Operation::Not && args.len() != 4 {
-        return Err(NOT_OF_MANY);
+pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let operation = BitOperation::of_name(args.get(1)).ok_or(CommandError::SYNTAX)?;
+    if operation == BitOperation::Not && args.len() != 4 {
+        return Err(NOT_NEEDS_ONE_SOURCE);
     }
     let footprint = Footprint::default();
     let sources = Records::read(cx, args.from(3), &footprint).await?;
     let length = sources.distinct().iter().map(|source| string_len(source, cx.now())).max().unwrap_or(0);
     let _expansion = Footprint::of_expansion(cx, length, sources.distinct().iter().map(Record::bytes).sum())?;
     let result = combine(cx, operation, sources, length).await?;
-    let change = match result.as_slice() {
-        [] => Modify::Delete,
-        value => Modify::Set {
+    let rmw = match result.as_slice() {
+        [] => Rmw::Delete,
+        value => Rmw::Set {
             value,
-            form: Some(Form::Raw),
+            form: Some(StringEncoding::Raw),
             condition: SetCondition::Always,
             expiry: ExpiryChange::Clear,
             get: false,
         },
     };
-    cx.modify(cx.db(), args.get(2), &change).await?;
+    cx.rmw(cx.db(), args.get(2), &rmw).await?;
     Ok(Reply::count(result.len()))
 }
 
 /// The result of a BITOP, which is `length` bytes long. Only one source at a time is assembled.
 async fn combine(
-    cx: &Context,
-    operation: Operation,
+    cx: &CommandContext,
+    operation: BitOperation,
     sources: Records,
     length: usize,
 ) -> Result<Vec<u8>, CommandError> {
@@ -132,10 +132,10 @@ async fn combine(
 }
 
 /// The unit at argument `index`, if there is one: bytes by default.
-fn unit(args: &Arguments, index: usize) -> Result<Unit, CommandError> {
+fn unit(args: &Arguments, index: usize) -> Result<RangeUnit, CommandError> {
     match () {
-        () if args.len() <= index || is(args.get(index), "byte") => Ok(Unit::Byte),
-        () if is(args.get(index), "bit") => Ok(Unit::Bit),
+        () if args.len() <= index || is(args.get(index), "byte") => Ok(RangeUnit::Byte),
+        () if is(args.get(index), "bit") => Ok(RangeUnit::Bit),
         () => Err(CommandError::SYNTAX),
     }
 }

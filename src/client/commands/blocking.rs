@@ -1,7 +1,7 @@
 //! Commands that wait until there is something for them: `BLPOP` and its kin.
 //!
 //! The command is tried as if it did not wait. If it finds nothing, the client gets in line on the node that leads the changes of each key
-//! ([`crate::worker::waits`]), and tries again when it is woken. In a transaction nothing waits.
+//! ([`crate::worker::wait_queues`]), and tries again when it is woken. In a transaction nothing waits.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -10,35 +10,35 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::select_all;
 use gyre_protocol::{Reply, Resp};
-use gyre_storage::Kind;
+use gyre_storage::ElementKind;
 use tokio::time::Instant;
 
-use crate::client::acl::{Denial, Origin};
+use crate::client::acl::{CommandOrigin, Denial};
+use crate::client::commands::args::is;
 use crate::client::commands::elements::{mpop, write};
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
-use crate::client::errands;
-use crate::client::jobs::{self, Job};
-use crate::client::registry::Unblocked;
-use crate::worker::waits::{Wanted, newest_entry};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, elements};
+use crate::client::registry::UnblockReason;
+use crate::client::rpc;
+use crate::client::transaction_request::{self, TransactionRequest};
+use crate::worker::wait_queues::{WaitCondition, newest_entry};
 
 /// Before it tries again what the cluster could not do.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Longer times would overflow the clock.
-const FOR_EVER: Duration = Duration::from_secs(1 << 32);
+const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
 /// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: the key with what it gave.
-pub async fn pop(cx: &Context, args: &Arguments) -> Answer {
+pub async fn pop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let keys: Vec<&[u8]> = args.from(1).take(args.len().saturating_sub(2)).collect();
     let timeout = timeout(args.get(args.len().saturating_sub(1)))?;
-    let (name, kind): (&[u8], Kind) = match args.get(0) {
-        word if is(word, "blpop") => (b"lpop", Kind::List),
-        word if is(word, "brpop") => (b"rpop", Kind::List),
-        word if is(word, "bzpopmin") => (b"zpopmin", Kind::SortedSet),
-        _ => (b"zpopmax", Kind::SortedSet),
+    let (name, kind): (&[u8], ElementKind) = match args.get(0) {
+        arg if is(arg, "blpop") => (b"lpop", ElementKind::List),
+        arg if is(arg, "brpop") => (b"rpop", ElementKind::List),
+        arg if is(arg, "bzpopmin") => (b"zpopmin", ElementKind::SortedSet),
+        _ => (b"zpopmax", ElementKind::SortedSet),
     };
     let attempt = async || {
         for key in &keys {
@@ -60,33 +60,35 @@ pub async fn pop(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `BLMPOP timeout numkeys key … LEFT|RIGHT [COUNT count]`, `BZMPOP timeout numkeys key … MIN|MAX [COUNT count]`.
-pub async fn pop_many(cx: &Context, args: &Arguments) -> Answer {
+pub async fn pop_many(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (is_list, timeout) = (is(args.get(0), "blmpop"), timeout(args.get(1))?);
-    let (name, kind): (&[u8], _) = if is_list { (b"lmpop", Kind::List) } else { (b"zmpop", Kind::SortedSet) };
-    let plain: Arguments = std::iter::once(name).chain(args.from(2)).collect();
-    let keys: Vec<&[u8]> = jobs::keys_of(&plain);
-    let attempt = async || Ok(Some(mpop(cx, &plain).await?).filter(|reply| *reply != Reply::NullArray));
+    let (name, kind): (&[u8], _) =
+        if is_list { (b"lmpop", ElementKind::List) } else { (b"zmpop", ElementKind::SortedSet) };
+    let non_blocking: Arguments = std::iter::once(name).chain(args.from(2)).collect();
+    let keys: Vec<&[u8]> = transaction_request::keys_of(&non_blocking);
+    let attempt =
+        async || Ok(Some(mpop(cx, &non_blocking).await?).filter(|reply| *reply != Reply::NullArray));
     wait(cx, args, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
 }
 
 /// `BLMOVE source destination LEFT|RIGHT LEFT|RIGHT timeout`, `BRPOPLPUSH source destination timeout`.
-pub async fn lmove(cx: &Context, args: &Arguments) -> Answer {
+pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let timeout = timeout(args.get(args.len().saturating_sub(1)))?;
     let (from, to) =
         if is(args.get(0), "blmove") { (args.get(3), args.get(4)) } else { (&b"right"[..], &b"left"[..]) };
-    let plain: Arguments = [&b"lmove"[..], args.get(1), args.get(2), from, to].into_iter().collect();
+    let non_blocking: Arguments = [&b"lmove"[..], args.get(1), args.get(2), from, to].into_iter().collect();
     let attempt = async || {
         let reply = match cx.transaction() {
-            Some(_) => elements::lmove(cx, &plain).await?,
+            Some(_) => elements::lmove(cx, &non_blocking).await?,
             None => {
                 // `wait` authorizes the client's own command, which is not LMOVE.
-                let cx = &cx.copy().of_user(None);
-                Rc::new(Job::of(cx, Resp::Two, plain.clone())).submit(cx).await
+                let cx = &cx.copy().with_user(None);
+                Rc::new(TransactionRequest::of(cx, Resp::Two, non_blocking.clone())).submit(cx).await
             }
         };
         Ok(Some(reply).filter(|reply| *reply != Reply::Null))
     };
-    wait(cx, args, &[args.get(1)], Kind::List, timeout, attempt)
+    wait(cx, args, &[args.get(1)], ElementKind::List, timeout, attempt)
         .await
         .map(|reply| reply.unwrap_or(Reply::Null))
 }
@@ -109,10 +111,10 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 /// # Errors
 /// The errors of `attempt`; [`UNBLOCKED`]; and `NOPERM` once the user may no longer run `request`, the blocking command.
 pub async fn wait(
-    cx: &Context,
+    cx: &CommandContext,
     request: &Arguments,
     keys: &[&[u8]],
-    kind: Kind,
+    kind: ElementKind,
     timeout: Option<Duration>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
 ) -> Result<Option<Reply>, CommandError> {
@@ -121,40 +123,39 @@ pub async fn wait(
         return Ok(Some(reply));
     }
     let Some(connection) = cx.connection().filter(|_| cx.transaction().is_none()) else { return Ok(None) };
-    let end = timeout.filter(|timeout| *timeout < FOR_EVER).map(|timeout| Instant::now() + timeout);
+    let deadline = timeout.filter(|timeout| *timeout < TIMEOUT_MAX).map(|timeout| Instant::now() + timeout);
     let (_blocked, unblocked) = (cx.shared().block(), connection.session.borrow().entry.block());
     let mut unblocked = unblocked.fuse();
     connection.wake_reader();
     let attempt = async || {
-        cx.authorize(Origin::TopLevel, request.args()).map_err(Denial::into_error)?;
+        cx.authorize(CommandOrigin::TopLevel, request.args()).map_err(Denial::into_error)?;
         attempt().await
     };
     loop {
         let mut wanted = Vec::new();
-        if kind == Kind::Stream {
+        if kind == ElementKind::Stream {
             for key in keys {
                 let record = cx.read(cx.db(), key).await?;
-                wanted.push(Wanted { kind, unlike: Some(newest_entry(&record)) });
+                wanted.push(WaitCondition { kind, last_seen_entry: Some(newest_entry(&record)) });
             }
             // Now it is known what has been seen.
             if let Some(reply) = attempt().await? {
                 return Ok(Some(reply));
             }
         }
-        wanted.resize(keys.len(), Wanted { kind, unlike: None });
+        wanted.resize(keys.len(), WaitCondition { kind, last_seen_entry: None });
         let waits = keys.iter().zip(wanted);
-        let waits =
-            waits.map(|(key, wanted)| errands::wait_for(cx, cx.db(), key, wanted, since).boxed_local());
+        let waits = waits.map(|(key, wanted)| rpc::wait_for(cx, cx.db(), key, wanted, since).boxed_local());
         let wait = async {
-            match end {
-                Some(end) => tokio::time::timeout_at(end, select_all(waits)).await.ok(),
+            match deadline {
+                Some(deadline) => tokio::time::timeout_at(deadline, select_all(waits)).await.ok(),
                 None => Some(select_all(waits).await),
             }
         };
         // All of its places are kept while it tries: it may take from any of the keys, and the next in line has to wait for that.
-        let _places = tokio::select! {
-            how = &mut unblocked => match how {
-                Ok(Unblocked::Error) => return Err(UNBLOCKED),
+        let _wait_guards = tokio::select! {
+            reason = &mut unblocked => match reason {
+                Ok(UnblockReason::Error) => return Err(UNBLOCKED),
                 _ => return Ok(None),
             },
             woken = wait => match woken {
@@ -172,16 +173,19 @@ pub async fn wait(
         match attempt().await.unwrap_or_else(|error| Some(error.into())) {
             None => {}
             // What has become another type meanwhile may be the right one again.
-            Some(Reply::Error(text)) if text.starts_with("WRONGTYPE") && !is_any(cx, keys, kind).await => {}
+            Some(Reply::Error(text))
+                if text.starts_with("WRONGTYPE") && !any_key_has_kind(cx, keys, kind).await => {}
             // Nothing was done, and it goes on when the node is there again, or another one leads.
-            Some(Reply::Error(text)) if text.starts_with("UNAVAILABLE") => tokio::time::sleep(PAUSE).await,
-            ended => return Ok(ended),
+            Some(Reply::Error(text)) if text.starts_with("UNAVAILABLE") => {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            result => return Ok(result),
         }
     }
 }
 
 /// Whether one of `keys` is a collection of `kind`.
-async fn is_any(cx: &Context, keys: &[&[u8]], kind: Kind) -> bool {
+async fn any_key_has_kind(cx: &CommandContext, keys: &[&[u8]], kind: ElementKind) -> bool {
     for key in keys {
         let record = cx.read_versions(cx.db(), key).await;
         if record.is_ok_and(|record| record.kind(cx.now()) == Some(kind)) {

@@ -4,7 +4,7 @@
 use gyre_protocol::{Reply, integer};
 use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};
 
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
 /// Keys asked for at a time.
 const PAGE_KEYS: usize = 1_000;
@@ -12,14 +12,14 @@ const PAGE_KEYS: usize = 1_000;
 const SLOT_PREFIX_BITS: u32 = 18;
 
 /// `CLUSTER COUNTKEYSINSLOT slot`.
-pub async fn count_keys_in_slot(cx: &Context, args: &Arguments) -> Answer {
+pub async fn count_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let number = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let slot = slot(number).ok_or(CommandError::text("ERR Invalid slot"))?;
-    cx.count_own(&SlotSet::of(&[SlotRun { first: slot, last: slot }])).await
+    cx.count_in_db(&SlotSet::of(&[SlotRun { first: slot, last: slot }])).await
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`.
-pub async fn get_keys_in_slot(cx: &Context, args: &Arguments) -> Answer {
+pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let number = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let count = integer(args.get(3)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let (Some(slot), Ok(count)) = (slot(number), usize::try_from(count)) else {
@@ -35,18 +35,18 @@ pub async fn get_keys_in_slot(cx: &Context, args: &Arguments) -> Answer {
     Ok(Reply::Array(keys))
 }
 
-/// Hands the keys of `slot` to `take`, page by page, until it answers false.
+/// Hands the keys of `slot` to `consume`, page by page, until it answers false.
 async fn each_page(
-    cx: &Context,
+    cx: &CommandContext,
     slot: Slot,
-    mut take: impl FnMut(Vec<Vec<u8>>) -> bool,
+    mut consume: impl FnMut(Vec<Vec<u8>>) -> bool,
 ) -> Result<(), CommandError> {
     let (mut from, end) = prefixes(slot);
     loop {
         let page = cx.scan(cx.db(), from, end, PAGE_KEYS).await?;
-        let goes_on = take(page.keys.into_iter().map(|key| key.name).collect());
+        let should_continue = consume(page.keys.into_iter().map(|key| key.name).collect());
         match page.next {
-            Some(next) if goes_on && next > from && next < end => from = next,
+            Some(next) if should_continue && next > from && next < end => from = next,
             _ => return Ok(()),
         }
     }
@@ -70,10 +70,10 @@ mod tests {
     #[test]
     fn a_slots_prefixes_hold_its_keys_and_no_others() {
         for key in [&b"a"[..], b"{tag}b", b"", b"some key"] {
-            let placed = KeyRef::new(0, key);
+            let key_ref = KeyRef::new(0, key);
             let inside =
-                |slot: Slot| (prefixes(slot).0..prefixes(slot).1).contains(&u64::from(placed.prefix()));
-            assert!((0..SLOTS).all(|slot| inside(slot) == (slot == placed.slot())));
+                |slot: Slot| (prefixes(slot).0..prefixes(slot).1).contains(&u64::from(key_ref.prefix()));
+            assert!((0..SLOTS).all(|slot| inside(slot) == (slot == key_ref.slot())));
         }
         assert_eq!(prefixes(SLOTS - 1).1, 1 << 32);
     }

@@ -8,10 +8,10 @@ use arc_swap::ArcSwap;
 use gyre_collections::glob;
 use gyre_protocol::{Args, Reply};
 
-use crate::client::commands::words::refusal;
-use crate::client::commands::{Answer, CommandError, Immediate};
+use crate::client::commands::args::text_error;
+use crate::client::commands::{CommandError, CommandResult, ImmediateContext};
 use crate::config::Config;
-use crate::tls::{Credentials, Tls};
+use crate::tls::{TlsCredentials, TlsState};
 
 /// `CONFIG GET pattern …`: each parameter once, however many patterns it matches. One that was asked for by name is called
 /// as it was there.
@@ -23,33 +23,34 @@ pub fn get(config: &Config, args: Args<'_>) -> Reply {
     for pattern in args.from(2).into_iter().map(String::from_utf8_lossy) {
         let is_name = !pattern.contains(['[', '*', '?']);
         for (name, value) in config.get(&pattern) {
-            let shown = if is_name { Reply::text(&*pattern) } else { Reply::text(name) };
-            found.entry(name).or_insert((shown, Reply::text(value)));
+            let display_name = if is_name { Reply::text(&*pattern) } else { Reply::text(name) };
+            found.entry(name).or_insert((display_name, Reply::text(value)));
         }
     }
     Reply::Map(found.into_values().collect())
 }
 
 /// `CONFIG SET parameter value …`: all or none.
-pub fn set(config: &ArcSwap<Config>, tls: &Tls, args: Args<'_>) -> Answer {
-    let words: Vec<Cow<'_, str>> = args.from(2).into_iter().map(String::from_utf8_lossy).collect();
-    let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
+pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandResult {
+    let argv: Vec<Cow<'_, str>> = args.from(2).into_iter().map(String::from_utf8_lossy).collect();
+    let (pairs, []) = argv.as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
     // Replacing invalid UTF-8 would change the value.
-    let is_text = pairs.iter().all(|[_, value]| matches!(value, Cow::Borrowed(_)));
+    let is_utf8 = pairs.iter().all(|[_, value]| matches!(value, Cow::Borrowed(_)));
     let pairs: Vec<(&str, &str)> =
         pairs.iter().map(|[name, value]| (name.as_ref(), value.as_ref())).collect();
     // Repeated only when another worker has changed a setting in between.
     loop {
         let current = config.load_full();
-        let changed = current.with(&pairs).map_err(|error| refusal(error.reply_text()))?;
-        if !is_text {
+        let changed = current.with(&pairs).map_err(|error| text_error(error.reply_text()))?;
+        if !is_utf8 {
             return Err(CommandError::text("ERR CONFIG SET takes values in UTF-8 only"));
         }
         // Also if the names stay the same: then the files are read again.
-        let is_about_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with("tls-"));
-        let credentials = if is_about_tls { Some(Credentials::read(&changed)) } else { None };
-        let credentials =
-            credentials.transpose().map_err(|error| refusal(format!("ERR CONFIG SET failed - {error}")))?;
+        let affects_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with("tls-"));
+        let credentials = if affects_tls { Some(TlsCredentials::read(&changed)) } else { None };
+        let credentials = credentials
+            .transpose()
+            .map_err(|error| text_error(format!("ERR CONFIG SET failed - {error}")))?;
         let before = config.compare_and_swap(&current, Arc::new(changed));
         if Arc::ptr_eq(&before, &current) {
             crate::logging::set_level(config.load().log_level);
@@ -62,14 +63,14 @@ pub fn set(config: &ArcSwap<Config>, tls: &Tls, args: Args<'_>) -> Answer {
 }
 
 /// `CONFIG RESETSTAT`.
-pub fn resetstat(cx: &Immediate<'_>) -> Reply {
+pub fn resetstat(cx: &ImmediateContext<'_>) -> Reply {
     cx.shared.metrics.reset(&cx.node.control.load());
     Reply::Ok
 }
 
 /// `CONFIG REWRITE`.
-pub fn rewrite(config: &Config) -> Answer {
-    config.rewrite().map_err(|error| refusal(error.reply_text()))?;
+pub fn rewrite(config: &Config) -> CommandResult {
+    config.rewrite().map_err(|error| text_error(error.reply_text()))?;
     Ok(Reply::Ok)
 }
 
@@ -79,7 +80,7 @@ mod tests {
     use crate::client::commands::fixtures::{args, text};
 
     #[test]
-    fn several_patterns_answer_each_parameter_once() {
+    fn several_patterns_return_each_parameter_once() {
         let reply = get(&Config::default(), args("CONFIG GET save SAVE databases sa?e").args());
         let expected = [("databases", "16"), ("save", "")];
         assert_eq!(
@@ -94,27 +95,29 @@ mod tests {
     fn set_changes_all_or_none() {
         let config = ArcSwap::from_pointee(Config::default());
         assert_eq!(
-            set(&config, &Tls::default(), args("CONFIG SET maxclients 5 timeout 9").args()),
+            set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 timeout 9").args()),
             Ok(Reply::Ok)
         );
         assert_eq!(config.load().maxclients, 5);
-        assert!(set(&config, &Tls::default(), args("CONFIG SET maxclients 6 timeout soon").args()).is_err());
+        assert!(
+            set(&config, &TlsState::default(), args("CONFIG SET maxclients 6 timeout soon").args()).is_err()
+        );
         assert_eq!(config.load().maxclients, 5);
     }
 
     #[test]
-    fn set_refuses_what_redis_refuses() {
+    fn set_rejects_what_redis_rejects() {
         let config = ArcSwap::from_pointee(Config::default());
         assert_eq!(
-            text(set(&config, &Tls::default(), args("CONFIG SET maxclients 5 timeout").args())),
+            text(set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 timeout").args())),
             "ERR syntax error"
         );
         assert_eq!(
-            text(set(&config, &Tls::default(), args("CONFIG SET maxclients 5 MAXCLIENTS 6").args())),
+            text(set(&config, &TlsState::default(), args("CONFIG SET maxclients 5 MAXCLIENTS 6").args())),
             "ERR CONFIG SET failed (possibly related to argument 'MAXCLIENTS') - duplicate parameter"
         );
         assert_eq!(
-            text(set(&config, &Tls::default(), args("CONFIG SET foo bar").args())),
+            text(set(&config, &TlsState::default(), args("CONFIG SET foo bar").args())),
             "ERR Unknown option or number of arguments for CONFIG SET - 'foo'"
         );
     }

@@ -1,18 +1,18 @@
 //! `PING`, `ECHO`, `QUIT`, `HELLO`, `AUTH`, `RESET`, `SELECT`: what a connection says about itself.
 
-use gyre_cluster::channels::ByKind;
+use gyre_cluster::pubsub::ByKind;
 use gyre_protocol::{Args, Reply, Resp, integer};
 
-use crate::client::access::Standing;
-use crate::client::acl::log::Refusal;
-use crate::client::acl::{DEFAULT, Origin, Users};
+use crate::client::access::AuthState;
+use crate::client::acl::log::AclViolation;
+use crate::client::acl::{CommandOrigin, DEFAULT, Users};
 use crate::client::commands::REDIS_VERSION;
+use crate::client::commands::args::{
+    check_client_name_length, is, is_printable_word, number, printable, text_error,
+};
 use crate::client::commands::client::line;
 use crate::client::commands::options::parse_database;
-use crate::client::commands::words::{
-    check_client_name_length, is, is_printable_word, number, refusal, shown,
-};
-use crate::client::commands::{Answer, CommandError, Immediate};
+use crate::client::commands::{CommandError, CommandResult, ImmediateContext};
 use crate::client::settings::{ReplyMode, SessionSettings};
 use crate::config::Config;
 
@@ -31,10 +31,10 @@ pub const BAD_CLIENT_NAME: CommandError =
     CommandError::text("ERR Client names cannot contain spaces, newlines or special characters.");
 
 /// `PING [message]`. Among messages of RESP2 the reply looks like one.
-pub fn ping(settings: &SessionSettings, args: Args<'_>) -> Answer {
-    let is_among_messages = settings.resp == Resp::Two && settings.is_subscriber();
+pub fn ping(settings: &SessionSettings, args: Args<'_>) -> CommandResult {
+    let is_resp2_subscriber = settings.resp == Resp::Two && settings.is_subscriber();
     match args.len() {
-        0..=2 if is_among_messages => Ok(Reply::Array(vec![Reply::bulk("pong"), Reply::bulk(args.arg(1))])),
+        0..=2 if is_resp2_subscriber => Ok(Reply::Array(vec![Reply::bulk("pong"), Reply::bulk(args.arg(1))])),
         0 | 1 => Ok(Reply::simple("PONG")),
         2 => Ok(Reply::bulk(args.arg(1))),
         _ => Err(CommandError::text("ERR wrong number of arguments for 'ping' command")),
@@ -53,7 +53,7 @@ pub fn quit(settings: &mut SessionSettings) -> Reply {
 }
 
 /// `SELECT index`.
-pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -> Answer {
+pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -> CommandResult {
     settings.db = parse_database(args.arg(1), config.databases)?;
     settings.selected_by = Some(settings.user.id);
     Ok(Reply::Ok)
@@ -80,7 +80,11 @@ pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> 
 }
 
 /// `AUTH [user] password`. Without a name the user is `default`.
-pub fn auth(settings: &mut SessionSettings, (users, config): (&Users, &Config), args: Args<'_>) -> Answer {
+pub fn auth(
+    settings: &mut SessionSettings,
+    (users, config): (&Users, &Config),
+    args: Args<'_>,
+) -> CommandResult {
     let is_open = users.find(DEFAULT, config).is_some_and(|user| user.needs_no_password());
     match args.len() {
         2 if is_open => return Err(NO_PASSWORD_CONFIGURED),
@@ -92,12 +96,16 @@ pub fn auth(settings: &mut SessionSettings, (users, config): (&Users, &Config), 
 }
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`. Nothing changes unless all of it is in order.
-pub fn hello(settings: &mut SessionSettings, (users, config): (&Users, &Config), args: Args<'_>) -> Answer {
+pub fn hello(
+    settings: &mut SessionSettings,
+    (users, config): (&Users, &Config),
+    args: Args<'_>,
+) -> CommandResult {
     let hello = Hello::parse(args)?;
     if hello.auth.is_some() {
         authenticate(settings, (users, config), hello.auth)?;
     }
-    if settings.standing == Standing::LoggedOut {
+    if settings.auth_state == AuthState::Unauthenticated {
         return Err(HELLO_NEEDS_AUTH);
     }
     if let Some(name) = hello.name {
@@ -106,7 +114,7 @@ pub fn hello(settings: &mut SessionSettings, (users, config): (&Users, &Config),
     if let Some(resp) = hello.resp {
         settings.resp = resp;
     }
-    Ok(greeting(settings, config))
+    Ok(hello_reply(settings, config))
 }
 
 fn authenticate(
@@ -128,20 +136,20 @@ fn credentials(args: Args<'_>) -> Option<(&[u8], &[u8])> {
     }
 }
 
-/// Logs the request `args` if it was `answered` that the password is wrong.
-pub fn logged(cx: &Immediate<'_>, args: Args<'_>, answered: Answer) -> Answer {
-    if answered == Err(WRONG_PASSWORD)
+/// Logs the request `args` if it was `result` that the password is wrong.
+pub fn log_failed_login(cx: &ImmediateContext<'_>, args: Args<'_>, result: CommandResult) -> CommandResult {
+    if result == Err(WRONG_PASSWORD)
         && let Some((name, _)) = credentials(args)
     {
-        let origin = if cx.settings.multi.is_some() { Origin::Multi } else { Origin::TopLevel };
+        let origin = if cx.settings.multi.is_some() { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
         let client = line::of(cx.client, cx.settings, "auth", cx.now.mono);
-        let refusal = Refusal::failed_login(origin, args.arg(0), name, client);
-        cx.shared.users.log.record(cx.node.config.load().acllog_max_len, refusal, cx.now.wall);
+        let violation = AclViolation::failed_login(origin, args.arg(0), name, client);
+        cx.shared.users.log.record(cx.node.config.load().acllog_max_len, violation, cx.now.wall);
     }
-    answered
+    result
 }
 
-fn greeting(settings: &SessionSettings, config: &Config) -> Reply {
+fn hello_reply(settings: &SessionSettings, config: &Config) -> Reply {
     let proto = match settings.resp {
         Resp::Two => 2,
         Resp::Three => 3,
@@ -193,7 +201,7 @@ impl<'a> Hello<'a> {
                 hello.name = Some(name);
                 at += 2;
             } else {
-                return Err(refusal(format!("ERR Syntax error in HELLO option '{}'", shown(option))));
+                return Err(text_error(format!("ERR Syntax error in HELLO option '{}'", printable(option))));
             }
         }
         Ok(hello)
@@ -207,11 +215,11 @@ mod tests {
 
     use super::*;
     use crate::client::commands::fixtures::{args as request, settings};
-    use crate::config::Secret;
+    use crate::config::SecretString;
 
-    type Handler = fn(&mut SessionSettings, (&Users, &Config), Args<'_>) -> Answer;
+    type Handler = fn(&mut SessionSettings, (&Users, &Config), Args<'_>) -> CommandResult;
 
-    fn run(handler: Handler, settings: &mut SessionSettings, config: &Config, line: &str) -> Answer {
+    fn run(handler: Handler, settings: &mut SessionSettings, config: &Config, line: &str) -> CommandResult {
         let args: OwnedArgs = line.split_whitespace().collect();
         handler(settings, (&users(), config), args.args())
     }
@@ -222,37 +230,37 @@ mod tests {
         users
     }
 
-    fn is_in(settings: &SessionSettings) -> bool {
-        settings.standing != Standing::LoggedOut
+    fn is_authenticated(settings: &SessionSettings) -> bool {
+        settings.auth_state != AuthState::Unauthenticated
     }
 
-    fn error(answer: Answer) -> String {
-        match answer {
+    fn error(result: CommandResult) -> String {
+        match result {
             Err(CommandError::Text(text)) => text.into_owned(),
             other => panic!("not an error text: {other:?}"),
         }
     }
 
     fn protected() -> (SessionSettings, Config) {
-        let config = Config { requirepass: Secret::new("secret"), ..Config::default() };
-        (SessionSettings { standing: Standing::LoggedOut, ..settings() }, config)
+        let config = Config { requirepass: SecretString::new("secret"), ..Config::default() };
+        (SessionSettings { auth_state: AuthState::Unauthenticated, ..settings() }, config)
     }
 
-    fn greeted(reply: &Reply, field: &str) -> Reply {
+    fn hello_field(reply: &Reply, field: &str) -> Reply {
         let Reply::Map(pairs) = reply else { panic!("expected a map from HELLO") };
         pairs.iter().find(|(name, _)| *name == Reply::text(field)).unwrap().1.clone()
     }
 
     #[test]
-    fn ping_answers_pong_or_its_message() {
-        let answer = |words: &[&str]| ping(&settings(), words.iter().collect::<OwnedArgs>().args());
-        assert_eq!(answer(&["PING"]), Ok(Reply::simple("PONG")));
-        assert_eq!(answer(&["PING", ""]), Ok(Reply::bulk("")));
-        assert_eq!(error(answer(&["PING", "a", "b"])), "ERR wrong number of arguments for 'ping' command");
+    fn ping_replies_with_pong_or_its_message() {
+        let run_ping = |parts: &[&str]| ping(&settings(), parts.iter().collect::<OwnedArgs>().args());
+        assert_eq!(run_ping(&["PING"]), Ok(Reply::simple("PONG")));
+        assert_eq!(run_ping(&["PING", ""]), Ok(Reply::bulk("")));
+        assert_eq!(error(run_ping(&["PING", "a", "b"])), "ERR wrong number of arguments for 'ping' command");
     }
 
     #[test]
-    fn select_takes_the_databases_there_are() {
+    fn select_accepts_only_existing_databases() {
         let (mut settings, config) = (settings(), Config::default());
         assert_eq!(select(&mut settings, &config, request("SELECT 15").args()), Ok(Reply::Ok));
         assert_eq!(settings.db, 15);
@@ -268,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_refuses_as_redis_does_and_changes_nothing() {
+    fn hello_rejects_invalid_arguments_as_redis_does_and_changes_nothing() {
         let (mut settings, config) = (settings(), Config::default());
         for (line, text) in [
             ("HELLO 4", "NOPROTO unsupported protocol version"),
@@ -291,15 +299,15 @@ mod tests {
         let (mut settings, config) = (settings(), Config::default());
         let reply = run(hello, &mut settings, &config, "hello 3 setname me auth default any").unwrap();
         assert_eq!((settings.resp, settings.name.as_slice()), (Resp::Three, &b"me"[..]));
-        assert_eq!(greeted(&reply, "proto"), Reply::Integer(3));
-        assert_eq!(greeted(&reply, "id"), Reply::Integer(7));
-        assert_eq!(greeted(&reply, "mode"), Reply::text("standalone"));
+        assert_eq!(hello_field(&reply, "proto"), Reply::Integer(3));
+        assert_eq!(hello_field(&reply, "id"), Reply::Integer(7));
+        assert_eq!(hello_field(&reply, "mode"), Reply::text("standalone"));
         let reply = run(hello, &mut settings, &config, "HELLO").unwrap();
-        assert_eq!(greeted(&reply, "proto"), Reply::Integer(3), "HELLO alone keeps the protocol");
+        assert_eq!(hello_field(&reply, "proto"), Reply::Integer(3), "HELLO alone keeps the protocol");
     }
 
     #[test]
-    fn a_password_must_be_given_before_hello_answers() {
+    fn hello_requires_authentication() {
         let (mut settings, config) = protected();
         assert!(
             error(run(hello, &mut settings, &config, "HELLO 3")).starts_with("NOAUTH HELLO must be called")
@@ -307,9 +315,9 @@ mod tests {
         assert!(
             error(run(hello, &mut settings, &config, "HELLO 3 AUTH default no")).starts_with("WRONGPASS")
         );
-        assert!(!is_in(&settings));
+        assert!(!is_authenticated(&settings));
         assert!(run(hello, &mut settings, &config, "HELLO 3 AUTH default secret").is_ok());
-        assert!(is_in(&settings));
+        assert!(is_authenticated(&settings));
     }
 
     #[test]
@@ -317,17 +325,17 @@ mod tests {
         let (mut settings, config) = protected();
         for line in ["AUTH wrong", "AUTH other secret", "AUTH default wrong", "AUTH secre"] {
             assert!(error(run(auth, &mut settings, &config, line)).starts_with("WRONGPASS"), "{line}");
-            assert!(!is_in(&settings));
+            assert!(!is_authenticated(&settings));
         }
         assert_eq!(error(run(auth, &mut settings, &config, "AUTH a b c")), "ERR syntax error");
         assert_eq!(run(auth, &mut settings, &config, "AUTH secret"), Ok(Reply::Ok));
-        assert!(is_in(&settings));
+        assert!(is_authenticated(&settings));
         let (mut settings, config) = protected();
         assert_eq!(run(auth, &mut settings, &config, "AUTH default secret"), Ok(Reply::Ok));
     }
 
     #[test]
-    fn auth_without_a_configured_password_says_so() {
+    fn auth_without_a_configured_password_is_an_error() {
         let (mut settings, config) = (settings(), Config::default());
         let text = error(run(auth, &mut settings, &config, "AUTH x"));
         assert!(text.starts_with("ERR AUTH <password> called without any password configured"));
@@ -335,9 +343,9 @@ mod tests {
     }
 
     #[test]
-    fn reset_forgets_everything_but_the_library() {
+    fn reset_clears_everything_but_the_library_info() {
         let (mut settings, config) = protected();
-        settings.standing = Standing::Unrestricted;
+        settings.auth_state = AuthState::Unrestricted;
         settings.db = 3;
         settings.resp = Resp::Three;
         settings.name = b"me".to_vec();
@@ -345,7 +353,10 @@ mod tests {
         settings.levels.read = Consistency::All;
         settings.reply_mode = ReplyMode::Off;
         assert_eq!(reset(&mut settings, &users(), &config), Reply::simple("RESET"));
-        assert_eq!((settings.db, settings.resp, settings.standing), (0, Resp::Two, Standing::LoggedOut));
+        assert_eq!(
+            (settings.db, settings.resp, settings.auth_state),
+            (0, Resp::Two, AuthState::Unauthenticated)
+        );
         assert_eq!((settings.name.as_slice(), settings.library_name.as_slice()), (&b""[..], &b"lib"[..]));
         assert_eq!(settings.levels.read, config.read_consistency);
         assert_eq!(settings.reply_mode, ReplyMode::On);

@@ -3,25 +3,25 @@
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_protocol::{Args, Reply};
 
-use crate::client::commands::words::{is, level};
-use crate::client::commands::{Answer, CommandError};
+use crate::client::commands::args::{is, parse_level};
+use crate::client::commands::{CommandError, CommandResult};
 use crate::client::settings::{Levels, SessionSettings};
 
 /// `CONSISTENCY [READ] [WRITE] ONE|QUORUM|ALL … [SLOPPY|STRICT]`: sets the levels of this connection. A level without
 /// READ or WRITE before it is for both, the mode always is. Without arguments: what is in force.
-pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
+pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     if args.len() < 2 {
         return Ok(report(settings.levels));
     }
-    let chosen = parse(args)?;
-    if let Some(read) = chosen.read {
+    let options = parse(args)?;
+    if let Some(read) = options.read {
         settings.levels.read = read;
         settings.levels_before_readonly = None;
     }
-    if let Some(write) = chosen.write {
+    if let Some(write) = options.write {
         settings.levels.write = write;
     }
-    if let Some(quorums) = chosen.quorums {
+    if let Some(quorums) = options.quorums {
         settings.levels.quorums = quorums;
     }
     Ok(Reply::Ok)
@@ -54,14 +54,14 @@ fn report(levels: Levels) -> Reply {
 
 /// What the arguments of `CONSISTENCY` choose.
 #[derive(Debug, Default, PartialEq)]
-struct Chosen {
+struct LevelOptions {
     read: Option<Consistency>,
     write: Option<Consistency>,
     quorums: Option<Quorums>,
 }
 
-fn parse(args: Args<'_>) -> Result<Chosen, CommandError> {
-    let mut chosen = Chosen::default();
+fn parse(args: Args<'_>) -> Result<LevelOptions, CommandError> {
+    let mut options = LevelOptions::default();
     let (mut read, mut write) = (false, false);
     for arg in args.from(1) {
         if is(arg, "READ") {
@@ -69,22 +69,22 @@ fn parse(args: Args<'_>) -> Result<Chosen, CommandError> {
         } else if is(arg, "WRITE") {
             write = true;
         } else if is(arg, Quorums::Sloppy.name()) {
-            chosen.quorums = Some(Quorums::Sloppy);
+            options.quorums = Some(Quorums::Sloppy);
         } else if is(arg, Quorums::Strict.name()) {
-            chosen.quorums = Some(Quorums::Strict);
+            options.quorums = Some(Quorums::Strict);
         } else {
-            let level = level(arg)?;
+            let level = parse_level(arg)?;
             let both = !read && !write;
             if read || both {
-                chosen.read = Some(level);
+                options.read = Some(level);
             }
             if write || both {
-                chosen.write = Some(level);
+                options.write = Some(level);
             }
             (read, write) = (false, false);
         }
     }
-    if read || write { Err(CommandError::SYNTAX) } else { Ok(chosen) }
+    if read || write { Err(CommandError::SYNTAX) } else { Ok(options) }
 }
 
 #[cfg(test)]
@@ -94,13 +94,13 @@ mod tests {
     use super::*;
     use crate::client::commands::fixtures::settings;
 
-    fn run(settings: &mut SessionSettings, line: &str) -> Answer {
+    fn run(settings: &mut SessionSettings, line: &str) -> CommandResult {
         let args: OwnedArgs = line.split_whitespace().collect();
         consistency(settings, args.args())
     }
 
     #[test]
-    fn a_level_is_for_what_stands_before_it_and_else_for_both() {
+    fn a_level_applies_to_the_preceding_keyword_or_else_to_reads_and_writes() {
         use Consistency::{All, One, Quorum};
         use Quorums::{Sloppy, Strict};
         for (line, read, write, quorums) in [
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_choice_changes_nothing() {
+    fn invalid_arguments_change_nothing() {
         for line in
             ["CONSISTENCY READ", "CONSISTENCY ONE WRITE", "CONSISTENCY TWO", "CONSISTENCY STRICT READ SLOPPY"]
         {

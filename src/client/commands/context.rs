@@ -1,37 +1,34 @@
 //! What an asynchronous command may do: read, write, modify and scan keys through the worker's coordinator.
 
+mod keyspace;
 mod receipts;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gyre_cluster::coordinator::{HotKey, Wanted};
+use gyre_cluster::coordinator::{HotKey, ReadMode};
 use gyre_cluster::level::Level;
-use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, SetCondition};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome, ReplicaState};
+use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_cluster::time::Now;
 use gyre_cluster::topology::Databases;
-use gyre_cluster::tracking::{Copies, Outdated, Reader, UNKNOWN};
+use gyre_cluster::tracking::{Invalidation, TrackingClientId, TrackingTable, UNKNOWN_VERSION};
 use gyre_protocol::{Args, Reply};
-use gyre_storage::{
-    Extent, KeyCount, KeyRef, KeysPage, LiveKey, Place, Record, SlotSet, UnixMillis, Version,
-};
+use gyre_storage::{ElementId, KeyRef, Projection, Record, UnixMillis, Version};
 
-use crate::client::access::Standing;
+use crate::client::access::AuthState;
 use crate::client::acknowledgements::Acknowledgements;
-use crate::client::acl::{Denial, Origin, User, UserId, authorize};
+use crate::client::acl::{CommandOrigin, Denial, User, UserId, authorize};
 use crate::client::commands::client::line;
-use crate::client::commands::gather::gather;
-use crate::client::commands::words::number;
-use crate::client::commands::{Answer, Arguments, CommandError};
+use crate::client::commands::{Arguments, CommandError};
 use crate::client::connection::Connection;
 use crate::client::connections::Connections;
-use crate::client::registry::{Accepted, ClientEntry};
-use crate::client::scripts::is_of_clients;
+use crate::client::registry::{AcceptedConnection, ClientEntry};
+use crate::client::scripts::is_client_db;
 use crate::client::settings::{Levels, SessionSettings};
-use crate::client::shared::Shared;
+use crate::client::shared::SharedState;
 use crate::client::table;
 use crate::client::tracking;
 use crate::client::transaction::Transaction;
@@ -39,11 +36,11 @@ use crate::worker::Worker;
 use crate::worker::node::Node;
 
 /// What a command sees that answers at once.
-pub struct Immediate<'a> {
+pub struct ImmediateContext<'a> {
     /// The connection's own state.
     pub settings: &'a mut SessionSettings,
     pub node: &'a Node,
-    pub shared: &'a Shared,
+    pub shared: &'a SharedState,
     /// The connection as other workers see it.
     pub client: &'a ClientEntry,
     pub now: Now,
@@ -51,101 +48,107 @@ pub struct Immediate<'a> {
 
 /// What a command accumulates, shared by all copies of its context.
 #[derive(Default)]
-struct Effects {
+struct CommandEffects {
     /// What the client must not cache, because it may have changed since it was read.
-    outdated: RefCell<Vec<Outdated>>,
+    invalidations: RefCell<Vec<Invalidation>>,
     /// The receipts of its writes, if it has no connection on this worker.
     acknowledgements: RefCell<Acknowledgements>,
 }
 
 /// The context of one executing command.
-pub struct Context {
+pub struct CommandContext {
     worker: Rc<Worker>,
     connections: Rc<Connections>,
     /// The place of the client's connection.
-    place: u32,
+    connection_index: u32,
     /// The id of the client, since another may have its place by now.
     client: u64,
     db: Cell<u8>,
     levels: Levels,
     /// Whether the client keeps what the command reads.
-    is_kept: bool,
+    is_cached: bool,
     /// Another connection is told what it must not keep.
     is_redirected: bool,
-    effects: Rc<Effects>,
+    effects: Rc<CommandEffects>,
     /// What it is a part of, if it is.
     transaction: Option<Rc<Transaction>>,
     /// Whether a script has called it.
     is_scripted: bool,
     /// The user that runs the command, or `None` for the node itself. Its rules are looked up at each check.
     user: Cell<Option<UserId>>,
-    /// The id of the [`Job`](crate::client::jobs::Job) that the command is part of, or 0.
-    job: u64,
+    /// The id of the [`TransactionRequest`](crate::client::transaction_request::TransactionRequest) that the command is part of, or 0.
+    txn_id: u64,
 }
 
-impl Context {
+impl CommandContext {
     /// The context of a command from the connection with the given index and `settings`. The flag says
     /// whether the client caches what the command reads.
     pub fn new(
         worker: Rc<Worker>,
         connections: Rc<Connections>,
-        place: u32,
+        connection_index: u32,
         settings: &SessionSettings,
-        is_kept: bool,
-    ) -> Context {
+        is_cached: bool,
+    ) -> CommandContext {
         let SessionSettings { id: client, db, levels, .. } = *settings;
         let is_redirected = settings.tracking.as_ref().is_some_and(|tracking| tracking.redirect.is_some());
-        let alone = Context::alone(worker, connections, db, levels);
-        Context { place, client, is_kept, is_redirected, ..alone }.of_user(Some(settings.user.id))
+        let base = CommandContext::without_connection(worker, connections, db, levels);
+        CommandContext { connection_index, client, is_cached, is_redirected, ..base }
+            .with_user(Some(settings.user.id))
     }
 
     /// The context of a request that has no RESP connection on this worker.
-    pub fn alone(worker: Rc<Worker>, connections: Rc<Connections>, db: u8, levels: Levels) -> Context {
-        Context {
+    pub fn without_connection(
+        worker: Rc<Worker>,
+        connections: Rc<Connections>,
+        db: u8,
+        levels: Levels,
+    ) -> CommandContext {
+        CommandContext {
             worker,
             connections,
-            place: u32::MAX,
+            connection_index: u32::MAX,
             client: 0,
             db: Cell::new(db),
             levels,
-            is_kept: false,
+            is_cached: false,
             is_redirected: false,
             effects: Rc::default(),
             transaction: None,
             is_scripted: false,
             user: Cell::new(None),
-            job: 0,
+            txn_id: 0,
         }
     }
 
     /// The same for a request of `user`; with `None`, for one that needs no authorization.
-    pub fn of_user(self, user: Option<UserId>) -> Context {
-        Context { user: Cell::new(user), ..self }
+    pub fn with_user(self, user: Option<UserId>) -> CommandContext {
+        CommandContext { user: Cell::new(user), ..self }
     }
 
     /// The same at other levels.
-    pub fn at(&self, levels: Levels) -> Context {
-        Context { levels, ..self.copy() }
+    pub fn with_levels(&self, levels: Levels) -> CommandContext {
+        CommandContext { levels, ..self.copy() }
     }
 
-    /// The same for a command that is a part of the job `job`, which runs in `transaction`.
-    pub fn within(&self, transaction: Rc<Transaction>, job: u64) -> Context {
-        Context { transaction: Some(transaction), job, ..self.copy() }
+    /// The same for a command that is a part of the job `txn_id`, which runs in `transaction`.
+    pub fn within_transaction(&self, transaction: Rc<Transaction>, txn_id: u64) -> CommandContext {
+        CommandContext { transaction: Some(transaction), txn_id, ..self.copy() }
     }
 
     /// The id of the job that the command is part of, or 0.
-    pub fn job(&self) -> u64 {
-        self.job
+    pub fn txn_id(&self) -> u64 {
+        self.txn_id
     }
 
     /// The same for what a script calls: it changes nothing of the connection.
-    pub fn scripted(&self) -> Context {
-        Context { is_scripted: true, ..self.copy() }
+    pub fn for_script(&self) -> CommandContext {
+        CommandContext { is_scripted: true, ..self.copy() }
     }
 
     /// The same for a client that may begin to keep what it reads.
-    pub fn keeping(&self) -> Context {
-        Context { is_kept: true, ..self.copy() }
+    pub fn with_caching(&self) -> CommandContext {
+        CommandContext { is_cached: true, ..self.copy() }
     }
 
     /// Whether a script has called it.
@@ -154,13 +157,13 @@ impl Context {
     }
 
     /// The same outside of any transaction.
-    pub fn outside(&self) -> Context {
-        Context { transaction: None, is_kept: false, ..self.copy() }
+    pub fn outside_transaction(&self) -> CommandContext {
+        CommandContext { transaction: None, is_cached: false, ..self.copy() }
     }
 
     /// A copy of this context.
-    pub fn copy(&self) -> Context {
-        Context {
+    pub fn copy(&self) -> CommandContext {
+        CommandContext {
             worker: Rc::clone(&self.worker),
             connections: Rc::clone(&self.connections),
             db: self.db.clone(),
@@ -182,7 +185,7 @@ impl Context {
     }
 
     /// Checks the request `args` against the current rules of the user, as [`authorize`] does.
-    pub fn authorize(&self, origin: Origin, args: Args<'_>) -> Result<(), Denial> {
+    pub fn authorize(&self, origin: CommandOrigin, args: Args<'_>) -> Result<(), Denial> {
         let Some(user) = self.restrictions() else { return Ok(()) };
         // The caller rejects an unknown command.
         let Ok(command) = table::resolve(args) else { return Ok(()) };
@@ -202,11 +205,12 @@ impl Context {
 
     /// Hands in the reply of the command, whose number is `sequence`.
     pub fn complete(&self, sequence: u32, reply: &Reply, arguments: &Arguments) {
-        let (place, mut outdated) = ((self.place, sequence), self.effects.outdated.take());
-        if self.is_redirected && !outdated.is_empty() {
-            tracking::tell(&self.worker, self.shared(), None, |_| std::mem::take(&mut outdated));
+        let (target, mut invalidations) =
+            ((self.connection_index, sequence), self.effects.invalidations.take());
+        if self.is_redirected && !invalidations.is_empty() {
+            tracking::invalidate(&self.worker, self.shared(), None, |_| std::mem::take(&mut invalidations));
         }
-        self.connections.complete_reply(&self.worker, place, reply, &outdated, arguments);
+        self.connections.complete_reply(&self.worker, target, reply, &invalidations, arguments);
     }
 
     /// The connection's database number.
@@ -220,8 +224,8 @@ impl Context {
     }
 
     /// Whether the client keeps what the command reads.
-    pub fn is_kept(&self) -> bool {
-        self.is_kept
+    pub fn is_cached(&self) -> bool {
+        self.is_cached
     }
 
     /// The connection's consistency levels.
@@ -235,7 +239,7 @@ impl Context {
     }
 
     /// What all connections of the node share.
-    pub fn shared(&self) -> &Arc<Shared> {
+    pub fn shared(&self) -> &Arc<SharedState> {
         &self.connections.shared
     }
 
@@ -256,59 +260,59 @@ impl Context {
 
     /// The newest record of `key` in database `db`, at the connection's read level.
     pub async fn read(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_at(KeyRef::new(db, key), Wanted::Record, self.levels.reading()).await
+        self.read_at(KeyRef::new(db, key), ReadMode::Record, self.levels.read_level()).await
     }
 
-    /// As [`Context::read`], but may omit a long string's value. Sufficient for comparing digests.
-    pub async fn read_whole(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_at(KeyRef::new(db, key), Wanted::Versions, self.levels.reading()).await
+    /// As [`CommandContext::read`], but may omit a long string's value. Sufficient for comparing digests.
+    pub async fn read_for_digest(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
+        self.read_at(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await
     }
 
-    /// As [`Context::read`], but only sufficient for the key's existence, type and expiry.
+    /// As [`CommandContext::read`], but only sufficient for the key's existence, type and expiry.
     pub async fn read_versions(&self, db: u8, key: &[u8]) -> Result<Record, CommandError> {
-        self.read_elements(db, key, Wanted::Versions, || Some(Vec::new())).await
+        self.read_elements(db, key, ReadMode::Versions, || Some(Vec::new())).await
     }
 
-    /// As [`Context::read`]. If the key has a large collection that is not at hand, it is read at the `places`, which are all that is looked at.
-    /// Without any it is [`Failure::Large`].
+    /// As [`CommandContext::read`]. If the key has a large collection that is not at hand, it is read at the `element_ids`, which are all that is looked at.
+    /// Without any it is [`Failure::LargeCollection`].
     pub async fn read_elements(
         &self,
         db: u8,
         key: &[u8],
-        wanted: Wanted,
-        places: impl FnOnce() -> Option<Vec<Place>>,
+        wanted: ReadMode,
+        element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
-        self.read_in_part(KeyRef::new(db, key), (wanted, self.levels.reading()), places).await
+        self.read_projection(KeyRef::new(db, key), (wanted, self.levels.read_level()), element_ids).await
     }
 
-    async fn read_in_part(
+    async fn read_projection(
         &self,
         key: KeyRef<'_>,
-        (wanted, level): (Wanted, Level),
-        places: impl FnOnce() -> Option<Vec<Place>>,
+        (wanted, level): (ReadMode, Level),
+        element_ids: impl FnOnce() -> Option<Vec<ElementId>>,
     ) -> Result<Record, CommandError> {
-        if self.is_kept {
+        if self.is_cached {
             // A client that caches the result must be notified of every change, so the whole record is read.
             return self.read_at(key, wanted, level).await;
         }
-        let read = self.read_at(key.to(Extent::Ready), wanted, level).await;
-        let Err(CommandError::Cluster(Failure::Large)) = read else { return read };
-        let Some(places) = places() else { return read };
+        let read = self.read_at(key.with_projection(Projection::WholeIfReady), wanted, level).await;
+        let Err(CommandError::Cluster(Failure::LargeCollection)) = read else { return read };
+        let Some(element_ids) = element_ids() else { return read };
         let mut bytes = Vec::new();
-        places.into_iter().for_each(|place| place.put(&mut bytes));
-        match self.read_at(key.to(Extent::Places(&bytes)), wanted, level).await {
-            Err(CommandError::Cluster(Failure::Large)) => self.read_at(key, wanted, level).await,
+        element_ids.into_iter().for_each(|element_id| element_id.put(&mut bytes));
+        match self.read_at(key.with_projection(Projection::Elements(&bytes)), wanted, level).await {
+            Err(CommandError::Cluster(Failure::LargeCollection)) => self.read_at(key, wanted, level).await,
             read => read,
         }
     }
 
-    async fn read_at(&self, key: KeyRef<'_>, wanted: Wanted, level: Level) -> Result<Record, CommandError> {
-        let copy = self.keeps(key).then(|| self.begin_copy(key));
+    async fn read_at(&self, key: KeyRef<'_>, wanted: ReadMode, level: Level) -> Result<Record, CommandError> {
+        let tracked = self.caches_key(key).then(|| self.begin_tracking(key));
         let outcome = self.fetch(key, wanted, level).await;
-        if let Some(reader) = copy {
+        if let Some(handle) = tracked {
             let record = if let Outcome::Record(record) = &outcome { Some(record) } else { None };
-            if !self.shared().copies.lock().read(key.hash64(), reader, record, self.now()) {
-                self.effects.outdated.borrow_mut().push(Outdated::key(reader, key.key.to_vec()));
+            if !self.shared().tracking_table.lock().finish_read(key.hash64(), handle, record, self.now()) {
+                self.effects.invalidations.borrow_mut().push(Invalidation::key(handle, key.key.to_vec()));
             }
         }
         match outcome {
@@ -322,16 +326,18 @@ impl Context {
 
     /// The versions of `key` in database `db`, read without affecting statistics or tracking. `None` if the
     /// read fails.
-    pub async fn look(&self, db: u8, key: &[u8]) -> Option<Record> {
-        let outcome = self.fetch(KeyRef::new(db, key), Wanted::Versions, self.levels.reading()).await;
+    pub async fn peek(&self, db: u8, key: &[u8]) -> Option<Record> {
+        let outcome = self.fetch(KeyRef::new(db, key), ReadMode::Versions, self.levels.read_level()).await;
         if let Outcome::Record(record) = outcome { Some(record) } else { None }
     }
 
-    async fn fetch(&self, key: KeyRef<'_>, wanted: Wanted, level: Level) -> Outcome {
+    async fn fetch(&self, key: KeyRef<'_>, wanted: ReadMode, level: Level) -> Outcome {
         match &self.transaction {
             Some(transaction) => transaction.read(self, key).await,
             None => {
-                self.worker.ask(|core, shell, now, tag| core.read(shell, now, tag, key, wanted, level)).await
+                self.worker
+                    .execute(|core, shell, now, tag| core.read(shell, now, tag, key, wanted, level))
+                    .await
             }
         }
     }
@@ -346,23 +352,18 @@ impl Context {
     ) -> Result<Version, CommandError> {
         if self.transaction.is_some() {
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-            let set = |value| Modify::Set {
-                value,
-                form: None,
-                condition: SetCondition::Always,
-                expiry,
-                get: false,
-            };
-            self.modify(db, key, &value.map_or(Modify::Delete, set)).await?;
-            return Ok(UNKNOWN);
+            let set =
+                |value| Rmw::Set { value, form: None, condition: SetCondition::Always, expiry, get: false };
+            self.rmw(db, key, &value.map_or(Rmw::Delete, set)).await?;
+            return Ok(UNKNOWN_VERSION);
         }
-        self.worker.room_for(value.map_or(0, <[u8]>::len)).await;
-        let outcome = self.worker.ask(|core, shell, now, tag| {
-            core.write(shell, now, tag, KeyRef::new(db, key), value, expiry, self.levels.writing());
+        self.worker.wait_for_send_capacity(value.map_or(0, <[u8]>::len)).await;
+        let outcome = self.worker.execute(|core, shell, now, tag| {
+            core.write(shell, now, tag, KeyRef::new(db, key), value, expiry, self.levels.write_level());
         });
-        match self.record(outcome).await {
+        match self.await_write(outcome).await {
             Outcome::Written(version) => {
-                self.changed(KeyRef::new(db, key), version).await;
+                self.invalidate_key(KeyRef::new(db, key), version).await;
                 Ok(version)
             }
             other => Err(unexpected(other)),
@@ -370,32 +371,28 @@ impl Context {
     }
 
     /// A read-modify-write, serialised on the key's first live replica, at the connection's levels.
-    pub async fn modify(&self, db: u8, key: &[u8], modify: &Modify<'_>) -> Result<ModifyReply, CommandError> {
+    pub async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let key = KeyRef::new(db, key);
-        let reply = self.ask_leader(key, modify).await?;
-        self.changed(key, UNKNOWN).await;
+        let reply = self.run_on_primary(key, rmw).await?;
+        self.invalidate_key(key, UNKNOWN_VERSION).await;
         Ok(reply)
     }
 
     /// The same of what changes nothing.
-    pub async fn ask_leader(
-        &self,
-        key: KeyRef<'_>,
-        modify: &Modify<'_>,
-    ) -> Result<ModifyReply, CommandError> {
+    pub async fn run_on_primary(&self, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let outcome = match &self.transaction {
-            Some(transaction) => transaction.modify(self, key, modify).await,
+            Some(transaction) => transaction.rmw(self, key, rmw).await,
             None => {
-                let outcome = self
-                    .worker
-                    .ask(|core, shell, now, tag| core.modify(shell, now, tag, key, modify, self.levels));
-                self.record(outcome).await
+                let outcome = self.worker.execute(|core, shell, now, tag| {
+                    core.read_modify_write(shell, now, tag, key, rmw, self.levels);
+                });
+                self.await_write(outcome).await
             }
         };
         match outcome {
             Outcome::Modified(reply) => {
-                if modify.gets() {
-                    self.connections.metrics.count_lookup(reply != ModifyReply::Nil);
+                if rmw.returns_old_value() {
+                    self.connections.metrics.count_lookup(reply != RmwReply::Nil);
                 }
                 Ok(reply)
             }
@@ -404,84 +401,50 @@ impl Context {
     }
 
     /// Whether the client keeps what the command reads of `key`.
-    fn keeps(&self, key: KeyRef<'_>) -> bool {
-        let covers = |own: Rc<Connection>| {
-            own.session.borrow().settings.tracking.as_ref().is_some_and(|it| it.covers(key.key))
+    fn caches_key(&self, key: KeyRef<'_>) -> bool {
+        let covers = |connection: Rc<Connection>| {
+            connection
+                .session
+                .borrow()
+                .settings
+                .tracking
+                .as_ref()
+                .is_some_and(|tracking| tracking.covers(key.key))
         };
-        self.is_kept && is_of_clients(key.db) && self.connection().is_some_and(covers)
+        self.is_cached && is_client_db(key.db) && self.connection().is_some_and(covers)
     }
 
     /// The client is going to keep what is read of `key`.
-    fn begin_copy(&self, key: KeyRef<'_>) -> Reader {
-        let reader = self.reader();
-        let copies_max = self.node().config.load().tracking_table_max_keys;
-        tracking::tell(&self.worker, self.shared(), None, |copies| {
-            Vec::from_iter(copies.begin(key, reader, copies_max))
+    fn begin_tracking(&self, key: KeyRef<'_>) -> TrackingClientId {
+        let handle = self.handle();
+        let entries_max = self.node().config.load().tracking_table_max_keys;
+        tracking::invalidate(&self.worker, self.shared(), None, |tracking_table| {
+            Vec::from_iter(tracking_table.begin_read(key, handle, entries_max))
         });
-        reader
+        handle
     }
 
     /// The command has changed `key`: clients of this node that keep it hear of it before this one has its reply.
-    pub async fn changed(&self, key: KeyRef<'_>, version: Version) {
+    pub async fn invalidate_key(&self, key: KeyRef<'_>, version: Version) {
         match &self.transaction {
-            _ if !is_of_clients(key.db) => {}
+            _ if !is_client_db(key.db) => {}
             // Invalidations are sent only after the commit.
-            Some(transaction) => transaction.note_changed(key),
-            None => self.tell(|copies| copies.changed(key, version)).await,
+            Some(transaction) => transaction.record_changed_key(key),
+            None => self.invalidate(|tracking_table| tracking_table.on_write(key, version)).await,
         }
     }
 
     /// Tells clients of this node of the copies that `find` says this command has made old.
-    pub async fn tell(&self, find: impl FnOnce(&mut Copies) -> Vec<Outdated>) {
+    pub async fn invalidate(&self, find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>) {
         if self.node().are_keys_tracked() {
-            tracking::tell(&self.worker, self.shared(), Some(self.client), find).sent().await;
+            tracking::invalidate(&self.worker, self.shared(), Some(self.client), find).sent().await;
         }
-    }
-
-    /// One page of the keys of database `db` from ring position prefix `from` (0 to 2^32) on, at the read level,
-    /// at most about `keys_max` of them: a page ends between two positions, never within one. A page may be empty
-    /// and yet not be the last.
-    pub async fn scan(&self, db: u8, from: u64, end: u64, keys_max: usize) -> Result<KeysPage, CommandError> {
-        let outcome = self.worker.ask(|core, shell, now, tag| {
-            core.scan(shell, now, tag, db, from, end, keys_max, self.levels.reading());
-        });
-        match outcome.await {
-            Outcome::Scanned { mut keys, doubtful, next } => {
-                if !doubtful.is_empty() {
-                    keys.extend(
-                        gather(doubtful, |name| self.live_key(db, name)).await?.into_iter().flatten(),
-                    );
-                    keys.sort_by_cached_key(|key| KeyRef::new(db, &key.name).prefix());
-                }
-                let mut page = KeysPage { keys, next };
-                if let Some(transaction) = &self.transaction {
-                    transaction.draft.borrow().amend(db, from..end, &mut page, self.now());
-                }
-                Ok(page)
-            }
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// The scan entry of a key, if it exists. Like a scan, this never reads from fallback replicas.
-    async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
-        let level = Level::strict(self.levels.read);
-        let (record, now) = (
-            self.read_in_part(KeyRef::new(db, &name), (Wanted::Record, level), || Some(Vec::new())).await?,
-            self.now(),
-        );
-        Ok(record.is_live(now).then(|| LiveKey {
-            name,
-            digest: record.digest(),
-            expiry: record.expiry(now),
-            kind: record.kind(now),
-        }))
     }
 
     /// What each replica of `key` in database `db` holds, the primary first.
     pub async fn replicas(&self, db: u8, key: &[u8]) -> Result<Vec<(NodeId, ReplicaState)>, CommandError> {
         let outcome =
-            self.worker.ask(|core, shell, now, tag| core.replicas(shell, now, tag, KeyRef::new(db, key)));
+            self.worker.execute(|core, shell, now, tag| core.replicas(shell, now, tag, KeyRef::new(db, key)));
         match outcome.await {
             Outcome::Replicas(states) => Ok(states),
             other => Err(unexpected(other)),
@@ -493,7 +456,7 @@ impl Context {
         let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
         self.node().on_every_worker(move |worker| {
             // The requester may have disconnected.
-            let _ = sender.send(worker.step(|turn| turn.core.hot_keys(turn.now.mono)));
+            let _ = sender.send(worker.step(|tick| tick.core.hot_keys(tick.now.mono)));
         });
         let mut all = Vec::new();
         while let Some(keys) = keys.recv().await {
@@ -502,58 +465,45 @@ impl Context {
         all
     }
 
-    /// How many live keys `slots` have, by database number, asking one replica of each. Further databases have none.
-    pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
-        match self.worker.ask(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
-            Outcome::Counted(counts) => Ok(counts),
-            other => Err(unexpected(other)),
-        }
-    }
-
-    /// How many live keys the connection's database has in `slots`.
-    pub async fn count_own(&self, slots: &SlotSet) -> Answer {
-        let counts = self.count(slots).await?;
-        let keys = counts.get(usize::from(self.db())).map_or(0, |count| count.keys);
-        let growth = self
-            .transaction
-            .as_ref()
-            .map_or(0, |transaction| transaction.draft.borrow().growth(self.db(), slots, self.now()));
-        Ok(number(keys.saturating_add_signed(growth)))
-    }
-
     /// Calls `work` with what commands see that are answered at once; `None` if the node is stopping.
-    pub fn at_once<R>(&self, work: impl FnOnce(&mut Immediate<'_>) -> R) -> Option<R> {
+    pub fn with_immediate_context<R>(&self, work: impl FnOnce(&mut ImmediateContext<'_>) -> R) -> Option<R> {
         let (node, shared, now) = (self.node(), self.shared(), Now { wall: self.now(), ..self.worker.now() });
         if let Some(connection) = self.connection().filter(|_| !self.is_scripted) {
             let session = &mut *connection.session.borrow_mut();
             let (settings, client) = (&mut session.settings, &*session.entry);
-            let result = work(&mut Immediate { settings, node, shared, client, now });
+            let result = work(&mut ImmediateContext { settings, node, shared, client, now });
             self.db.set(session.settings.db);
             // AUTH within MULTI applies to the commands that follow it.
             self.user.set(Some(session.settings.user.id));
             return Some(result);
         }
         let settings = SessionSettings::new(0, &node.config.load());
-        let settings = &mut SessionSettings { db: self.db(), standing: Standing::Unrestricted, ..settings };
-        let (nowhere, mailbox) = (([0; 4], 0).into(), node.mailboxes.get(self.worker.index).cloned()?);
-        let accepted =
-            Accepted { address: nowhere, local_address: nowhere, descriptor: -1, mailbox, now: now.mono };
+        let settings =
+            &mut SessionSettings { db: self.db(), auth_state: AuthState::Unrestricted, ..settings };
+        let (no_address, mailbox) = (([0; 4], 0).into(), node.mailboxes.get(self.worker.index).cloned()?);
+        let accepted = AcceptedConnection {
+            address: no_address,
+            local_address: no_address,
+            descriptor: -1,
+            mailbox,
+            now: now.mono,
+        };
         let client = &ClientEntry::new(settings.clone(), accepted);
-        let result = work(&mut Immediate { settings, node, shared, client, now });
+        let result = work(&mut ImmediateContext { settings, node, shared, client, now });
         self.db.set(settings.db);
         Some(result)
     }
 
     /// The connection, by the number under which others know it.
-    pub fn reader(&self) -> Reader {
-        tracking::reader_of(self.worker.index, self.place, self.client)
+    pub fn handle(&self) -> TrackingClientId {
+        tracking::client_handle(self.worker.index, self.connection_index, self.client)
     }
 
     /// The connection, unless it is gone.
     pub fn connection(&self) -> Option<Rc<Connection>> {
-        let present = self.connections.get(self.place)?;
-        let is_own = present.session.borrow().settings.id == self.client;
-        is_own.then_some(present)
+        let connection = self.connections.get(self.connection_index)?;
+        let is_own = connection.session.borrow().settings.id == self.client;
+        is_own.then_some(connection)
     }
 
     /// Syncs this node's write-ahead log. Answers whether the disk took it.
@@ -564,15 +514,15 @@ impl Context {
 
     /// Deletes every key of `databases` by writing a flush version.
     pub async fn flush(&self, databases: Databases) -> Result<(), CommandError> {
-        let outcome = self.worker.ask(|core, shell, now, tag| {
-            core.flush(shell, now, tag, databases, self.levels.writing());
+        let outcome = self.worker.execute(|core, shell, now, tag| {
+            core.flush(shell, now, tag, databases, self.levels.write_level());
         });
-        match self.record(outcome).await {
+        match self.await_write(outcome).await {
             Outcome::Written(_) => {
                 if let Some(transaction) = &self.transaction {
-                    transaction.draft.borrow_mut().flush(databases);
+                    transaction.write_set.borrow_mut().flush(databases);
                 }
-                self.tell(Copies::outdate_all).await;
+                self.invalidate(TrackingTable::invalidate_all).await;
                 Ok(())
             }
             other => Err(unexpected(other)),
@@ -583,7 +533,7 @@ impl Context {
 pub fn unexpected(outcome: Outcome) -> CommandError {
     match outcome {
         Outcome::Failed(failure) => CommandError::Cluster(failure),
-        Outcome::Refused(error) => CommandError::Modify(error),
+        Outcome::Rejected(error) => CommandError::Rmw(error),
         other => {
             debug_assert!(false, "the coordinator returned an unexpected outcome: {other:?}");
             CommandError::Cluster(Failure::Overloaded)

@@ -1,23 +1,23 @@
 //! `DUMP` and `RESTORE`: values in Redis's format, so that keys go from one to the other and back.
 
-use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, SetCondition};
-use gyre_collections::{check_restorable, dumped, restored};
+use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
+use gyre_collections::{check_restorable, from_rdb, to_rdb};
 use gyre_protocol::Reply;
 use gyre_rdb::{Error, Value};
-use gyre_storage::{UnixMillis, View};
+use gyre_storage::{UnixMillis, ValueView};
 
-use crate::client::commands::elements::{drafted, replace};
+use crate::client::commands::args::is;
+use crate::client::commands::elements::{collection_of, replace};
 use crate::client::commands::options::integer;
 use crate::client::commands::value::exists;
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 const BUSY: CommandError = CommandError::text("BUSYKEY Target key name already exists.");
 const BAD_TTL: CommandError = CommandError::text("ERR Invalid TTL value, must be >= 0");
 const BAD_IDLE_TIME: CommandError = CommandError::text("ERR Invalid IDLETIME value, must be >= 0");
 const BAD_FREQUENCY: CommandError = CommandError::text("ERR Invalid FREQ value, must be >= 0 and <= 255");
-const BAD_SUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
+const BAD_CHECKSUM: CommandError = CommandError::text("ERR DUMP payload version or checksum are wrong");
 const BAD_DATA: CommandError = CommandError::text("ERR Bad data format");
 
 /// The first byte of the payload of a string.
@@ -27,12 +27,12 @@ const EXPANSION_MAX: usize = 32;
 const EXPANDED_BYTES_BASE: usize = 32 << 20;
 
 /// `DUMP key`.
-pub async fn dump(cx: &Context, args: &Arguments) -> Answer {
+pub async fn dump(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let record = cx.read(cx.db(), args.get(1)).await?;
     let _expansion = Footprint::of_expansion(cx, record.assembled_bytes(), record.bytes())?;
     let Some(view) = record.view(cx.now()) else { return Ok(Reply::Null) };
-    let string = View::text(view).map(|text| Value::String(text.into_owned()));
-    let value = string.or_else(|| dumped(&drafted(&record, cx.now())));
+    let string = ValueView::text(view).map(|text| Value::String(text.into_owned()));
+    let value = string.or_else(|| to_rdb(&collection_of(&record, cx.now())));
     Ok(value.map_or(Reply::Null, |value| Reply::Bulk(gyre_rdb::dump(&value))))
 }
 
@@ -44,35 +44,35 @@ struct Options {
 }
 
 impl Options {
-    fn parse<'a>(mut words: impl Iterator<Item = &'a [u8]>) -> Result<Options, CommandError> {
-        let (mut options, mut has_use) = (Options::default(), false);
-        while let Some(word) = words.next() {
+    fn parse<'a>(mut args: impl Iterator<Item = &'a [u8]>) -> Result<Options, CommandError> {
+        let (mut options, mut has_idletime_or_freq) = (Options::default(), false);
+        while let Some(arg) = args.next() {
             let bounds = match () {
-                () if is(word, "replace") => {
+                () if is(arg, "replace") => {
                     options.may_replace = true;
                     continue;
                 }
-                () if is(word, "absttl") => {
+                () if is(arg, "absttl") => {
                     options.is_absolute = true;
                     continue;
                 }
-                () if is(word, "idletime") && !has_use => (i64::MAX, BAD_IDLE_TIME),
-                () if is(word, "freq") && !has_use => (255, BAD_FREQUENCY),
+                () if is(arg, "idletime") && !has_idletime_or_freq => (i64::MAX, BAD_IDLE_TIME),
+                () if is(arg, "freq") && !has_idletime_or_freq => (255, BAD_FREQUENCY),
                 () => return Err(CommandError::SYNTAX),
             };
-            let (most, error) = bounds;
-            let number = integer(words.next().ok_or(CommandError::SYNTAX)?)?;
-            if !(0..=most).contains(&number) {
+            let (max, error) = bounds;
+            let number = integer(args.next().ok_or(CommandError::SYNTAX)?)?;
+            if !(0..=max).contains(&number) {
                 return Err(error);
             }
-            has_use = true;
+            has_idletime_or_freq = true;
         }
         Ok(options)
     }
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`.
-pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
+pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = Options::parse(args.from(4))?;
     let key = args.get(1);
     let (expiry, value) = match parse(cx, args, options) {
@@ -87,7 +87,7 @@ pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
             return Err(BUSY);
         }
         if options.may_replace {
-            cx.modify(cx.db(), key, &Modify::Delete).await?;
+            cx.rmw(cx.db(), key, &Rmw::Delete).await?;
         }
         return Ok(Reply::Ok);
     }
@@ -95,13 +95,13 @@ pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
     // `replace` counts a collection.
     let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
     let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
-    let is_written = match restored(value, cx.now()) {
+    let is_written = match from_rdb(value, cx.now()) {
         Ok(stored) => replace(cx, (cx.db(), key), is_new, expiry, stored).await?,
         Err(string) if is_new => {
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
             let condition = SetCondition::Nx;
-            let set = Modify::Set { value: &string, form: None, condition, expiry, get: false };
-            cx.modify(cx.db(), key, &set).await? == ModifyReply::Done
+            let set = Rmw::Set { value: &string, form: None, condition, expiry, get: false };
+            cx.rmw(cx.db(), key, &set).await? == RmwReply::Done
         }
         Err(string) => {
             cx.write(cx.db(), key, Some(&string), expiry).await?;
@@ -113,7 +113,7 @@ pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
 
 /// When the key is to expire, and what it is to be.
 fn parse(
-    cx: &Context,
+    cx: &CommandContext,
     args: &Arguments,
     options: Options,
 ) -> Result<(Option<UnixMillis>, Value), CommandError> {
@@ -127,15 +127,15 @@ fn parse(
             )
             .into(),
         )),
-        Ok(value) if !value.is_nothing() => Ok((expiry, value)),
-        Err(Error::Checksum) => Err(BAD_SUM),
+        Ok(value) if !value.is_empty_collection() => Ok((expiry, value)),
+        Err(Error::Checksum) => Err(BAD_CHECKSUM),
         _ => Err(BAD_DATA),
     }
 }
 
 /// The memory that the value in `payload` may take. Writing a collection takes several times its size, so a compressed
 /// one may expand less than a string.
-fn decoded_bytes_max(cx: &Context, payload: &[u8]) -> u64 {
+fn decoded_bytes_max(cx: &CommandContext, payload: &[u8]) -> u64 {
     if payload.first() == Some(&STRING_TYPE) {
         return cx.string_bytes_max();
     }

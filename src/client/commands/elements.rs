@@ -3,19 +3,20 @@
 //! A command on one key that may change it is run by the key's leader; one that only reads here. Commands that change several keys are
 //! [transactions](crate::client::transaction).
 
-use gyre_cluster::coordinator::Wanted;
-use gyre_cluster::modify::{self, Modify, ModifyReply, limits, put_command};
+use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::outcome::Failure;
+use gyre_cluster::rmw::{self, Rmw, RmwReply, limits, put_command};
 use gyre_collections::{
-    Answer as Said, Draft, End, Refusal, Stored, find, find_many, places, replacement, stream,
+    CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, find, find_multi_key,
+    named_element_ids, replace_args, stream,
 };
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, Kind, Record, UnixMillis};
+use gyre_storage::{ElementKind, KeyRef, Record, UnixMillis};
 
+use crate::client::commands::args::is;
 use crate::client::commands::options::integer;
 use crate::client::commands::records::Records;
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::{Footprint, over_limit};
 use crate::client::table;
 
@@ -25,143 +26,166 @@ const REPEATED_MEMBERS_MAX: usize = 4 << 20;
 const STORED_ELEMENT_BYTES: usize = 128;
 
 /// Commands that draw elements.
-const DRAWING: [&str; 3] = ["srandmember", "hrandfield", "zrandmember"];
+const RANDOM_COMMANDS: [&str; 3] = ["srandmember", "hrandfield", "zrandmember"];
 
-impl From<Refusal> for CommandError {
-    fn from(refusal: Refusal) -> CommandError {
-        if refusal == Refusal::WRONG_TYPE { CommandError::WRONG_TYPE } else { CommandError::Text(refusal.0) }
+impl From<CollectionError> for CommandError {
+    fn from(error: CollectionError) -> CommandError {
+        if error == CollectionError::WRONG_TYPE {
+            CommandError::WRONG_TYPE
+        } else {
+            CommandError::Text(error.0)
+        }
     }
 }
 
 /// A command on one key.
-pub async fn run(cx: &Context, args: &Arguments) -> Answer {
+pub async fn run(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
-    let words: Vec<&[u8]> = args.from(2).collect();
-    let is_write = table::lookup(name).is_some_and(|command| command.flags.has("write"));
-    if is_write { write(cx, key, name, &words).await } else { read(cx, key, name, &words).await }
+    let argv: Vec<&[u8]> = args.from(2).collect();
+    let is_write = table::lookup(name).is_some_and(|command| command.flags.contains("write"));
+    if is_write { write(cx, key, name, &argv).await } else { read(cx, key, name, &argv).await }
 }
 
 /// Runs the command `name`, which only reads `key`.
-pub async fn read(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Answer {
-    let record = match cx.read_elements(cx.db(), key, Wanted::Record, || places(name, words)).await {
-        // The leader would draw the same for a whole millisecond.
-        Err(CommandError::Cluster(Failure::Large)) if DRAWING.iter().any(|drawing| is(name, drawing)) => {
-            cx.read(cx.db(), key).await?
-        }
-        Err(CommandError::Cluster(Failure::Large)) => return read_there(cx, key, name, words).await,
-        read => read?,
-    };
-    read_in(&record, cx.now(), name, words).map(reply)
+pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
+    let record =
+        match cx.read_elements(cx.db(), key, ReadMode::Record, || named_element_ids(name, args)).await {
+            // The leader would draw the same for a whole millisecond.
+            Err(CommandError::Cluster(Failure::LargeCollection))
+                if RANDOM_COMMANDS.iter().any(|random| is(name, random)) =>
+            {
+                cx.read(cx.db(), key).await?
+            }
+            Err(CommandError::Cluster(Failure::LargeCollection)) => {
+                return read_on_primary(cx, key, name, args).await;
+            }
+            read => read?,
+        };
+    read_in(&record, cx.now(), name, args).map(reply)
 }
 
 /// What the command `name`, which only reads, finds in `record`.
-pub fn read_in(record: &Record, now: UnixMillis, name: &[u8], words: &[&[u8]]) -> Result<Said, CommandError> {
-    run_on(&mut drafted(record, now), name, words)
+pub fn read_in(
+    record: &Record,
+    now: UnixMillis,
+    name: &[u8],
+    args: &[&[u8]],
+) -> Result<CollectionReply, CommandError> {
+    run_on(&mut collection_of(record, now), name, args)
 }
 
 /// What the command `name` answers that only reads.
-fn run_on(draft: &mut Draft, name: &[u8], words: &[&[u8]]) -> Result<Said, CommandError> {
-    Ok((find(name).ok_or(CommandError::SYNTAX)?.run)(draft, words)?)
+fn run_on(
+    collection: &mut KeyWriteSet,
+    name: &[u8],
+    args: &[&[u8]],
+) -> Result<CollectionReply, CommandError> {
+    Ok((find(name).ok_or(CommandError::SYNTAX)?.run)(collection, args)?)
 }
 
 /// The collection is large, and not at hand: its leader runs the command, and waits for it.
-async fn read_there(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Answer {
-    let commands = command(name, words);
+async fn read_on_primary(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
+    let commands = command(name, args);
     let cx = cx.without_receipts();
-    answer(cx.ask_leader(KeyRef::new(cx.db(), key), &Modify::Run { commands: &commands }).await?).map(reply)
+    single_result(
+        cx.run_on_primary(KeyRef::new(cx.db(), key), &Rmw::Collection { commands: &commands }).await?,
+    )
+    .map(reply)
 }
 
 /// What `key` has.
-pub async fn draft(cx: &Context, key: &[u8]) -> Result<Draft, CommandError> {
-    Ok(drafted(&cx.read(cx.db(), key).await?, cx.now()))
+pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyWriteSet, CommandError> {
+    Ok(collection_of(&cx.read(cx.db(), key).await?, cx.now()))
 }
 
 /// What `record` has `now`.
-pub fn drafted(record: &Record, now: UnixMillis) -> Draft {
+pub fn collection_of(record: &Record, now: UnixMillis) -> KeyWriteSet {
     // Nothing is written, so the writer id need not be unique. It only seeds the commands that pick random
     // elements.
-    modify::draft(record, now, rand::random())
+    rmw::write_set(record, now, rand::random())
 }
 
 /// Has the leader of `key` run the command `name`.
-pub async fn write(cx: &Context, key: &[u8], name: &[u8], words: &[&[u8]]) -> Answer {
-    run_at(cx, cx.db(), key, name, words).await.map(reply)
+pub async fn write(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
+    run_at(cx, cx.db(), key, name, args).await.map(reply)
 }
 
 /// Has the leader of `key` in database `db` run the command `name`.
 pub async fn run_at(
-    cx: &Context,
+    cx: &CommandContext,
     db: u8,
     key: &[u8],
     name: &[u8],
     arguments: &[&[u8]],
-) -> Result<Said, CommandError> {
+) -> Result<CollectionReply, CommandError> {
     let commands = command(name, arguments);
-    answer(cx.modify(db, key, &Modify::Run { commands: &commands }).await?)
+    single_result(cx.rmw(db, key, &Rmw::Collection { commands: &commands }).await?)
 }
 
 /// A single command as its leader gets it.
-fn command(name: &[u8], words: &[&[u8]]) -> Vec<u8> {
+fn command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
     let mut command = Vec::new();
-    put_command(&mut command, name, words.iter().copied());
+    put_command(&mut command, name, args.iter().copied());
     command
 }
 
 /// What its leader has answered to it.
-pub fn answer(reply: ModifyReply) -> Result<Said, CommandError> {
-    let ModifyReply::Answers(answers) = reply else { return Err(CommandError::SYNTAX) };
-    Ok(answers.into_iter().next().ok_or(CommandError::SYNTAX)??)
+pub fn single_result(reply: RmwReply) -> Result<CollectionReply, CommandError> {
+    let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
+    Ok(results.into_iter().next().ok_or(CommandError::SYNTAX)??)
 }
 
-/// The reply that says `answer`.
-pub fn reply(answer: Said) -> Reply {
-    let many = |items: Vec<Said>| items.into_iter().map(reply).collect::<Vec<Reply>>();
-    match answer {
-        Said::Nil => Reply::Null,
-        Said::NilArray => Reply::NullArray,
-        Said::Ok => Reply::Ok,
-        Said::Integer(number) => Reply::Integer(number),
-        Said::Bytes(bytes) => Reply::Bulk(bytes),
-        Said::Double(number) => Reply::Double(number),
-        Said::Decimal(digits) => Reply::Decimal(digits),
-        Said::Array(items) => Reply::Array(many(items)),
-        Said::Set(items) => Reply::Set(many(items)),
-        Said::Map(items) => Reply::Map(pairs(items)),
-        Said::Pairs(items) => Reply::Pairs(pairs(items)),
+/// The reply that says `result`.
+pub fn reply(result: CollectionReply) -> Reply {
+    let convert_all = |items: Vec<CollectionReply>| items.into_iter().map(reply).collect::<Vec<Reply>>();
+    match result {
+        CollectionReply::Nil => Reply::Null,
+        CollectionReply::NilArray => Reply::NullArray,
+        CollectionReply::Ok => Reply::Ok,
+        CollectionReply::Integer(number) => Reply::Integer(number),
+        CollectionReply::Bytes(bytes) => Reply::Bulk(bytes),
+        CollectionReply::Double(number) => Reply::Double(number),
+        CollectionReply::Decimal(digits) => Reply::Decimal(digits),
+        CollectionReply::Array(items) => Reply::Array(convert_all(items)),
+        CollectionReply::Set(items) => Reply::Set(convert_all(items)),
+        CollectionReply::Map(items) => Reply::Map(pairs(items)),
+        CollectionReply::Pairs(items) => Reply::Pairs(pairs(items)),
     }
 }
 
-fn pairs(items: Vec<Said>) -> Vec<(Reply, Reply)> {
+fn pairs(items: Vec<CollectionReply>) -> Vec<(Reply, Reply)> {
     let (mut pairs, mut items) = (Vec::with_capacity(items.len() / 2), items.into_iter().map(reply));
     pairs.extend(std::iter::from_fn(|| Some((items.next()?, items.next()?))));
     pairs
 }
 
 /// A command that reads several keys, and may put what comes out in the place of another.
-pub async fn combine(cx: &Context, args: &Arguments) -> Answer {
-    let command = find_many(args.get(0)).ok_or(CommandError::SYNTAX)?;
-    let words: Vec<&[u8]> = args.from(1).collect();
-    let keys = (command.keys)(&words)?;
-    let sources = words.get(keys.sources).unwrap_or_default();
+pub async fn combine(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let command = find_multi_key(args.get(0)).ok_or(CommandError::SYNTAX)?;
+    let argv: Vec<&[u8]> = args.from(1).collect();
+    let keys = (command.keys)(&argv)?;
+    let sources = argv.get(keys.sources).unwrap_or_default();
     let combined = {
         let footprint = Footprint::default();
-        footprint.add_values(cx, sources.len() * size_of::<Draft>())?;
+        footprint.add_values(cx, sources.len() * size_of::<KeyWriteSet>())?;
         let records = Records::read(cx, sources.iter().copied(), &footprint).await?;
         check_repeated_sources(&records)?;
-        let sources: Vec<Draft> = records.iter().map(|record| drafted(record, cx.now())).collect();
-        (command.run)(&sources, &words)?
+        let sources: Vec<KeyWriteSet> =
+            records.iter().map(|record| collection_of(record, cx.now())).collect();
+        (command.run)(&sources, &argv)?
     };
-    let destination = keys.destination.and_then(|index| words.get(index).copied());
+    let destination = keys.destination.and_then(|index| argv.get(index).copied());
     if let (Some(destination), Some(stored)) = (destination, combined.store) {
         replace(cx, (cx.db(), destination), false, None, stored).await?;
     }
-    Ok(reply(combined.answer))
+    Ok(reply(combined.reply))
 }
 
 /// Rejects sources whose repetitions would dominate the time and the memory that combining them takes.
 fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
-    let members =
-        |record: &Record| record.elements().map_or(0, |all| all.len(Kind::Set) + all.len(Kind::SortedSet));
+    let members = |record: &Record| {
+        record.elements().map_or(0, |all| all.len(ElementKind::Set) + all.len(ElementKind::SortedSet))
+    };
     let distinct: usize = records.distinct().iter().map(members).sum();
     let repeated = records.iter().map(members).sum::<usize>() - distinct;
     if repeated > distinct.max(REPEATED_MEMBERS_MAX) {
@@ -174,14 +198,14 @@ fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
 
 /// Puts `stored` in the place of whatever the key `to` has. With `is_new` only if there is nothing: `false` if there is.
 pub async fn replace(
-    cx: &Context,
+    cx: &CommandContext,
     to: (u8, &[u8]),
     is_new: bool,
     expiry: Option<UnixMillis>,
-    stored: Stored,
+    stored: NewCollection,
 ) -> Result<bool, CommandError> {
     if stored.elements.is_empty() {
-        cx.modify(to.0, to.1, &Modify::Delete).await?;
+        cx.rmw(to.0, to.1, &Rmw::Delete).await?;
         return Ok(true);
     }
     // The primary checks the name as well, but a string at the key would have been deleted by then.
@@ -189,65 +213,71 @@ pub async fn replace(
     let footprint = Footprint::default();
     footprint.add_value(cx, stored.elements.iter().map(|(name, value)| name.len() + value.len()).sum())?;
     footprint.add_values(cx, stored.elements.len() * STORED_ELEMENT_BYTES)?;
-    let words = replacement(is_new, expiry, stored);
-    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-    let replaced = run_at(cx, to.0, to.1, b"gyre.replace", &words).await;
+    let args = replace_args(is_new, expiry, stored);
+    let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+    let replaced = run_at(cx, to.0, to.1, b"gyre.replace", &args).await;
     let replaced = match replaced {
         // A string gives way first.
         Err(CommandError::WRONG_TYPE) => {
-            cx.modify(to.0, to.1, &Modify::Delete).await?;
-            run_at(cx, to.0, to.1, b"gyre.replace", &words).await?
+            cx.rmw(to.0, to.1, &Rmw::Delete).await?;
+            run_at(cx, to.0, to.1, b"gyre.replace", &args).await?
         }
         other => other?,
     };
-    Ok(replaced == Said::Ok)
+    Ok(replaced == CollectionReply::Ok)
 }
 
 /// The elements of `record`, as [`replace`] takes them.
-pub fn contents(record: &Record, kind: Kind) -> Stored {
-    if kind == Kind::Stream {
-        let both = [Kind::Stream, Kind::Entry].into_iter();
+pub fn contents(record: &Record, kind: ElementKind) -> NewCollection {
+    if kind == ElementKind::Stream {
+        let both = [ElementKind::Stream, ElementKind::StreamEntry].into_iter();
         let elements =
             both.flat_map(|kind| record.elements().into_iter().flat_map(move |all| all.iter(kind, 0)));
-        return Stored { kind, elements: elements.map(stream::packed).collect() };
+        return NewCollection { kind, elements: elements.map(stream::pack_element).collect() };
     }
     let elements = record.elements().into_iter().flat_map(|elements| elements.iter(kind, 0));
     let elements = elements.map(|element| (element.name().to_vec(), element.value().to_vec()));
-    Stored { kind, elements: elements.collect() }
+    NewCollection { kind, elements: elements.collect() }
 }
 
 /// `SMOVE source destination member`.
-pub async fn smove(cx: &Context, args: &Arguments) -> Answer {
+pub async fn smove(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (from, to, member) = (args.get(1), args.get(2), args.get(3));
-    let source = draft(cx, from).await?;
+    let source = read_collection(cx, from).await?;
     if source.is_absent() {
         return Ok(Reply::Integer(0));
     }
-    source.require(Kind::Set)?;
-    draft(cx, to).await?.require(Kind::Set)?;
-    let is_there = source.get(Kind::Set, member).is_some();
-    if is_there && from != to {
+    source.check_kind(ElementKind::Set)?;
+    read_collection(cx, to).await?.check_kind(ElementKind::Set)?;
+    let is_member = source.get(ElementKind::Set, member).is_some();
+    if is_member && from != to {
         write(cx, from, b"srem", &[member]).await?;
         write(cx, to, b"sadd", &[member]).await?;
     }
-    Ok(Reply::Integer(is_there.into()))
+    Ok(Reply::Integer(is_member.into()))
 }
 
 /// `RPOPLPUSH source destination`.
-pub async fn rpoplpush(cx: &Context, args: &Arguments) -> Answer {
+pub async fn rpoplpush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     move_element(cx, (args.get(1), End::Right), (args.get(2), End::Left)).await
 }
 
 /// `LMOVE source destination LEFT|RIGHT LEFT|RIGHT`.
-pub async fn lmove(cx: &Context, args: &Arguments) -> Answer {
+pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (from, to) = (End::parse(args.get(3))?, End::parse(args.get(4))?);
     move_element(cx, (args.get(1), from), (args.get(2), to)).await
 }
 
-async fn move_element(cx: &Context, (from, from_end): (&[u8], End), (to, to_end): (&[u8], End)) -> Answer {
+async fn move_element(
+    cx: &CommandContext,
+    (from, from_end): (&[u8], End),
+    (to, to_end): (&[u8], End),
+) -> CommandResult {
     let (first, pop): (&[u8], &[u8]) = if from_end == End::Left { (b"0", b"lpop") } else { (b"-1", b"rpop") };
-    let source = &mut draft(cx, from).await?;
-    let Said::Bytes(element) = run_on(source, b"lindex", &[first])? else { return Ok(Reply::Null) };
+    let source = &mut read_collection(cx, from).await?;
+    let CollectionReply::Bytes(element) = run_on(source, b"lindex", &[first])? else {
+        return Ok(Reply::Null);
+    };
     // It is pushed first: a list that has no other element would be gone for a moment, and its expiry with it.
     write(cx, to, if to_end == End::Left { b"lpush" } else { b"rpush" }, &[&element]).await?;
     write(cx, from, pop, &[]).await?;
@@ -255,16 +285,16 @@ async fn move_element(cx: &Context, (from, from_end): (&[u8], End), (to, to_end)
 }
 
 /// `LMPOP numkeys key … LEFT|RIGHT [COUNT count]` and `ZMPOP numkeys key … MIN|MAX [COUNT count]`.
-pub async fn mpop(cx: &Context, args: &Arguments) -> Answer {
+pub async fn mpop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let numkeys =
         integer(args.get(1)).ok().and_then(|count| usize::try_from(count).ok()).filter(|count| *count > 0);
     let numkeys = numkeys.ok_or(CommandError::text("ERR numkeys should be greater than 0"))?;
     let end = numkeys.checked_add(2).filter(|at| *at < args.len()).ok_or(CommandError::SYNTAX)?;
     let name: &[u8] = match args.get(end) {
-        word if is(args.get(0), "lmpop") && is(word, "left") => b"lpop",
-        word if is(args.get(0), "lmpop") && is(word, "right") => b"rpop",
-        word if is(args.get(0), "zmpop") && is(word, "min") => b"zpopmin",
-        word if is(args.get(0), "zmpop") && is(word, "max") => b"zpopmax",
+        arg if is(args.get(0), "lmpop") && is(arg, "left") => b"lpop",
+        arg if is(args.get(0), "lmpop") && is(arg, "right") => b"rpop",
+        arg if is(args.get(0), "zmpop") && is(arg, "min") => b"zpopmin",
+        arg if is(args.get(0), "zmpop") && is(arg, "max") => b"zpopmax",
         _ => return Err(CommandError::SYNTAX),
     };
     let count = match args.from(end + 1).collect::<Vec<&[u8]>>()[..] {

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use gyre_cluster::modify::ModifyError;
 use gyre_cluster::outcome::Failure;
+use gyre_cluster::rmw::RmwError;
 use gyre_protocol::Reply;
 
 /// Why a command failed.
@@ -12,7 +12,7 @@ pub enum CommandError {
     /// A text for the client, error code included, such as `ERR syntax error`.
     Text(Cow<'static, str>),
     /// A read-modify-write was refused by what it read.
-    Modify(ModifyError),
+    Rmw(RmwError),
     /// The cluster could not do it.
     Cluster(Failure),
 }
@@ -25,7 +25,7 @@ impl CommandError {
         CommandError::Text(Cow::Borrowed("ERR value is not an integer or out of range"));
 
     /// The command is one for keys of another type.
-    pub const WRONG_TYPE: CommandError = CommandError::Modify(ModifyError::WrongType);
+    pub const WRONG_TYPE: CommandError = CommandError::Rmw(RmwError::WrongType);
 
     pub const fn text(text: &'static str) -> CommandError {
         CommandError::Text(Cow::Borrowed(text))
@@ -38,9 +38,9 @@ impl From<Failure> for CommandError {
     }
 }
 
-impl From<ModifyError> for CommandError {
-    fn from(error: ModifyError) -> Self {
-        CommandError::Modify(error)
+impl From<RmwError> for CommandError {
+    fn from(error: RmwError) -> Self {
+        CommandError::Rmw(error)
     }
 }
 
@@ -48,7 +48,7 @@ impl From<CommandError> for Reply {
     fn from(error: CommandError) -> Self {
         Reply::Error(match error {
             CommandError::Text(text) => text,
-            CommandError::Modify(error) => Cow::Owned(error.to_string()),
+            CommandError::Rmw(error) => Cow::Owned(error.to_string()),
             CommandError::Cluster(failure) => Cow::Owned(failure.to_string()),
         })
     }

@@ -6,9 +6,9 @@ use gyre_cluster::level::Consistency;
 use gyre_cluster::time::MonoMicros;
 use gyre_protocol::OwnedArgs;
 
-use crate::client::access::Standing;
-use crate::client::commands::{Answer, CommandError};
-use crate::client::registry::{Accepted, ClientEntry, ClientRegistry};
+use crate::client::access::AuthState;
+use crate::client::commands::{CommandError, CommandResult};
+use crate::client::registry::{AcceptedConnection, ClientEntry, ClientRegistry};
 use crate::client::settings::SessionSettings;
 use crate::config::Config;
 use crate::worker::mailbox::mailbox;
@@ -19,8 +19,8 @@ pub fn args(line: &str) -> OwnedArgs {
 }
 
 /// The text of an error.
-pub fn text(answer: Answer) -> String {
-    match answer {
+pub fn text(result: CommandResult) -> String {
+    match result {
         Err(CommandError::Text(text)) => text.into_owned(),
         other => panic!("not an error text: {other:?}"),
     }
@@ -30,7 +30,7 @@ pub fn text(answer: Answer) -> String {
 pub fn settings() -> SessionSettings {
     let levels = (Consistency::Quorum, Consistency::Quorum).into();
     SessionSettings {
-        standing: Standing::Unrestricted,
+        auth_state: AuthState::Unrestricted,
         levels,
         ..SessionSettings::new(7, &Config::default())
     }
@@ -38,7 +38,7 @@ pub fn settings() -> SessionSettings {
 
 /// Lists a connection from 10.0.0.1 and `port` to 10.0.0.2:6379, accepted after a second on descriptor 8.
 pub fn connect(clients: &ClientRegistry, settings: SessionSettings, port: u16) -> Arc<ClientEntry> {
-    let accepted = Accepted {
+    let accepted = AcceptedConnection {
         address: ([10, 0, 0, 1], port).into(),
         local_address: ([10, 0, 0, 2], 6379).into(),
         descriptor: 8,

@@ -4,23 +4,23 @@ use gyre_cluster::topology::Databases;
 use gyre_protocol::Reply;
 use gyre_storage::SlotSet;
 
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
 /// `DBSIZE`.
-pub async fn dbsize(cx: &Context) -> Answer {
-    cx.count_own(&SlotSet::all()).await
+pub async fn dbsize(cx: &CommandContext) -> CommandResult {
+    cx.count_in_db(&SlotSet::all()).await
 }
 
 /// `FLUSHDB [ASYNC|SYNC]`. Both modes write one flush version: the keys are deleted before the reply, and
 /// compaction frees their space later.
-pub async fn flushdb(cx: &Context, args: &Arguments) -> Answer {
+pub async fn flushdb(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
     cx.flush(Databases::one(cx.db())).await?;
     Ok(Reply::Ok)
 }
 
 /// `FLUSHALL [ASYNC|SYNC]`: deletes every database with one flush version.
-pub async fn flushall(cx: &Context, args: &Arguments) -> Answer {
+pub async fn flushall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args)?;
     let databases = cx.node().config.load().databases;
     cx.flush(Databases::all(databases)).await?;
@@ -28,7 +28,7 @@ pub async fn flushall(cx: &Context, args: &Arguments) -> Answer {
 }
 
 fn check_mode(args: &Arguments) -> Result<(), CommandError> {
-    let is = |word: &[u8]| args.get(1).eq_ignore_ascii_case(word);
+    let is = |arg: &[u8]| args.get(1).eq_ignore_ascii_case(arg);
     match args.len() {
         1 => Ok(()),
         2 if is(b"ASYNC") || is(b"SYNC") => Ok(()),

@@ -1,17 +1,17 @@
 //! `FCALL`, `FUNCTION …`.
 
-use gyre_cluster::modify::Modify;
+use gyre_cluster::rmw::Rmw;
 use gyre_collections::glob;
 use gyre_protocol::Reply;
-use gyre_scripting::{Code, Function, Source, shebang};
+use gyre_scripting::{FunctionInfo, ScriptCode, ScriptSource, shebang};
 
+use crate::client::commands::args::{is, number, printable, text_error, too_many_options};
 use crate::client::commands::scripting::{as_transaction, check_mode, keys_and_arguments};
-use crate::client::commands::words::{is, number, refusal, shown, too_many_options};
-use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
-use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES, Library, ScriptRequest};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, elements};
+use crate::client::scripts::{self, FUNCTIONS_DB, LIBRARIES, LoadedLibrary, ScriptRequest};
 
 /// `FCALL function numkeys key … arg …`, `FCALL_RO`.
-pub async fn fcall(cx: &Context, args: &Arguments) -> Answer {
+pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let split = keys_and_arguments(args).map_err(|error| match error {
         error if error == CommandError::NOT_AN_INTEGER => {
             CommandError::text("ERR Bad number of keys provided")
@@ -23,76 +23,76 @@ pub async fn fcall(cx: &Context, args: &Arguments) -> Answer {
         return Ok(as_transaction(cx, args).await);
     }
     let libraries = scripts::libraries(cx).await?;
-    let find = |library: &Library| {
-        let is_named = |function: &&Function| function.name.as_bytes().eq_ignore_ascii_case(args.get(1));
+    let find = |library: &LoadedLibrary| {
+        let is_named = |function: &&FunctionInfo| function.name.as_bytes().eq_ignore_ascii_case(args.get(1));
         library.functions.iter().find(is_named).map(|function| (library.source.clone(), function.clone()))
     };
     let found = libraries.all.iter().find_map(find);
-    let (library, Function { name, flags, .. }) =
+    let (library, FunctionInfo { name, flags, .. }) =
         found.ok_or(CommandError::text("ERR Function not found"))?;
-    let writes_nothing = flags.contains(shebang::Flags::NO_WRITES);
+    let writes_nothing = flags.contains(shebang::ScriptFlags::NO_WRITES);
     let is_read_only = is(args.get(0), "fcall_ro");
     if is_read_only && !writes_nothing {
         return Err(CommandError::text("ERR Can not execute a script with write flag using *_ro command."));
     }
-    Ok(scripts::run(cx, Code::Function { library, name }, keys, arguments, writes_nothing).await)
+    Ok(scripts::run(cx, ScriptCode::Function { library, name }, keys, arguments, writes_nothing).await)
 }
 
 /// `FUNCTION LOAD [REPLACE] code`: the name of the library.
-pub async fn load(cx: &Context, args: &Arguments) -> Answer {
+pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options: Vec<&[u8]> = args.from(2).take(args.len() - 3).collect();
     if let Some(unknown) = options.iter().find(|option| !is(option, "replace")) {
-        return Err(refusal(format!("ERR Unknown option given: {}", shown(unknown))));
+        return Err(text_error(format!("ERR Unknown option given: {}", printable(unknown))));
     }
     let code = args.get(args.len() - 1);
-    let name = put(cx, code, !options.is_empty()).await?;
+    let name = store_library(cx, code, !options.is_empty()).await?;
     Ok(Reply::text(name))
 }
 
 /// Keeps the library that `code` is. Answers its name.
-async fn put(cx: &Context, code: &[u8], is_replacing: bool) -> Result<String, CommandError> {
+async fn store_library(cx: &CommandContext, code: &[u8], is_replacing: bool) -> Result<String, CommandError> {
     let library =
         shebang::library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
-    let present = scripts::libraries(cx).await?;
-    if !is_replacing && present.all.iter().any(|other| other.name == library.name) {
-        return Err(refusal(format!("ERR Library '{}' already exists", library.name)));
+    let existing = scripts::libraries(cx).await?;
+    if !is_replacing && existing.all.iter().any(|other| other.name == library.name) {
+        return Err(text_error(format!("ERR Library '{}' already exists", library.name)));
     }
-    let functions = scripts::functions_of(cx, Source::new(code)).await?;
+    let functions = scripts::functions_of(cx, ScriptSource::new(code)).await?;
     if functions.is_empty() {
         return Err(CommandError::text("ERR No functions registered"));
     }
-    let others = present.all.iter().filter(|other| other.name != library.name);
-    let mut taken = others.flat_map(|other| &other.functions);
-    if let Some(twice) =
-        taken.find(|other| functions.iter().any(|function| function.name.eq_ignore_ascii_case(&other.name)))
+    let others = existing.all.iter().filter(|other| other.name != library.name);
+    let mut existing_functions = others.flat_map(|other| &other.functions);
+    if let Some(duplicate) = existing_functions
+        .find(|other| functions.iter().any(|function| function.name.eq_ignore_ascii_case(&other.name)))
     {
-        return Err(refusal(format!("ERR Function {} already exists", twice.name)));
+        return Err(text_error(format!("ERR Function {} already exists", duplicate.name)));
     }
     elements::run_at(cx, FUNCTIONS_DB, LIBRARIES, b"hset", &[library.name.as_bytes(), code]).await?;
     Ok(library.name)
 }
 
 /// `FUNCTION DELETE library`.
-pub async fn delete(cx: &Context, args: &Arguments) -> Answer {
+pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let deleted = elements::run_at(cx, FUNCTIONS_DB, LIBRARIES, b"hdel", &[args.get(2)]).await?;
     match deleted {
-        gyre_collections::Answer::Integer(1) => Ok(Reply::Ok),
+        gyre_collections::CollectionReply::Integer(1) => Ok(Reply::Ok),
         _ => Err(CommandError::text("ERR Library not found")),
     }
 }
 
 /// `FUNCTION FLUSH [ASYNC|SYNC]`.
-pub async fn flush(cx: &Context, args: &Arguments) -> Answer {
+pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if args.len() > 3 {
         return Err(too_many_options(args.get(0), args.get(1)));
     }
     check_mode(args, "ERR FUNCTION FLUSH only supports SYNC|ASYNC option")?;
-    cx.modify(FUNCTIONS_DB, LIBRARIES, &Modify::Delete).await?;
+    cx.rmw(FUNCTIONS_DB, LIBRARIES, &Rmw::Delete).await?;
     Ok(Reply::Ok)
 }
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`.
-pub async fn list(cx: &Context, args: &Arguments) -> Answer {
+pub async fn list(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (mut with_code, mut pattern) = (false, None);
     let mut options = args.from(2);
     while let Some(option) = options.next() {
@@ -102,18 +102,19 @@ pub async fn list(cx: &Context, args: &Arguments) -> Answer {
             pattern =
                 Some(options.next().ok_or(CommandError::text("ERR library name argument was not given"))?);
         } else {
-            return Err(refusal(format!("ERR Unknown argument {}", shown(option))));
+            return Err(text_error(format!("ERR Unknown argument {}", printable(option))));
         }
     }
     pattern.map_or(Ok(()), glob::check)?;
     let libraries = scripts::libraries(cx).await?;
-    let is_listed =
-        |library: &&Library| pattern.is_none_or(|pattern| glob::matches(pattern, library.name.as_bytes()));
-    let listed = libraries.all.iter().filter(is_listed).map(|library| shown_library(library, with_code));
+    let is_listed = |library: &&LoadedLibrary| {
+        pattern.is_none_or(|pattern| glob::matches(pattern, library.name.as_bytes()))
+    };
+    let listed = libraries.all.iter().filter(is_listed).map(|library| library_reply(library, with_code));
     Ok(Reply::Array(listed.collect()))
 }
 
-fn shown_library(library: &Library, with_code: bool) -> Reply {
+fn library_reply(library: &LoadedLibrary, with_code: bool) -> Reply {
     let functions = library.functions.iter().map(|function| {
         let flags = function.flags.names().map(Reply::simple).collect();
         Reply::map([
@@ -132,7 +133,7 @@ fn shown_library(library: &Library, with_code: bool) -> Reply {
 }
 
 /// `FUNCTION STATS`. `running_script` is the script or function that has run longest, on whichever node.
-pub async fn stats(cx: &Context) -> Answer {
+pub async fn stats(cx: &CommandContext) -> CommandResult {
     let replies = ScriptRequest::Longest.broadcast(cx).await;
     let longest = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();
     // Keys and arguments are left out: they may belong to another user.

@@ -1,32 +1,32 @@
 //! `PFCOUNT`, `PFMERGE`. `PFADD` is run like a command on a collection.
 
-use gyre_collections::{Refusal, hyperloglog};
+use gyre_collections::{CollectionError, hyperloglog};
 use gyre_protocol::{ArgsIter, Reply};
 use gyre_storage::hyperloglog::HyperLogLog;
 
 use crate::client::commands::elements;
 use crate::client::commands::records::Records;
 use crate::client::commands::value::string_of;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 /// `PFCOUNT key …`.
-pub async fn pfcount(cx: &Context, args: &Arguments) -> Answer {
+pub async fn pfcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let count = hyperloglog::count(&[&union(cx, args.from(1)).await?])?;
     Ok(Reply::Integer(i64::try_from(count).unwrap_or(i64::MAX)))
 }
 
 /// `PFMERGE destination [source …]`.
-pub async fn pfmerge(cx: &Context, args: &Arguments) -> Answer {
+pub async fn pfmerge(cx: &CommandContext, args: &Arguments) -> CommandResult {
     elements::write(cx, args.get(1), b"gyre.pfmerge", &[&union(cx, args.from(2)).await?]).await
 }
 
 /// The union of the HyperLogLogs at `keys`, as a string.
-async fn union(cx: &Context, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
+async fn union(cx: &CommandContext, keys: ArgsIter<'_>) -> Result<Vec<u8>, CommandError> {
     let (footprint, mut union) = (Footprint::default(), None::<HyperLogLog>);
     for (record, _) in Records::read(cx, keys, &footprint).await?.into_counted() {
         let Some(string) = string_of(&record, cx.now())? else { continue };
-        let sketch = HyperLogLog::read(&string).map_err(Refusal::from)?;
+        let sketch = HyperLogLog::read(&string).map_err(CollectionError::from)?;
         match &mut union {
             Some(union) => drop(union.merge(&sketch)),
             None => union = Some(sketch),

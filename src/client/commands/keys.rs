@@ -2,38 +2,38 @@
 
 use std::collections::HashSet;
 
-use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, SetCondition};
+use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_protocol::Reply;
-use gyre_storage::{Record, View};
+use gyre_storage::{Record, ValueView};
 
 use crate::client::commands::gather::sum;
 use crate::client::commands::options;
-use crate::client::commands::value::{exists, modify_count, type_name};
-use crate::client::commands::{Answer, Arguments, CommandError, Context, elements};
+use crate::client::commands::value::{exists, rmw_count, type_name};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, elements};
 use crate::client::footprint::Footprint;
 
 const NO_SUCH_KEY: CommandError = CommandError::text("ERR no such key");
 const SAME_KEY: CommandError = CommandError::text("ERR source and destination objects are the same");
 
 /// `DEL key …`, `UNLINK key …`: how many of the keys existed.
-pub async fn del(cx: &Context, args: &Arguments) -> Answer {
+pub async fn del(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let keys: HashSet<&[u8]> = args.from(1).collect();
-    sum(keys, |key| modify_count(cx, key, Modify::Delete)).await.map(Reply::Integer)
+    sum(keys, |key| rmw_count(cx, key, Rmw::Delete)).await.map(Reply::Integer)
 }
 
 /// `EXISTS key …`, `TOUCH key …`: how many of the keys exist, each counted as often as it is named.
-pub async fn count_existing(cx: &Context, args: &Arguments) -> Answer {
+pub async fn count_existing(cx: &CommandContext, args: &Arguments) -> CommandResult {
     sum(args.from(1), async |key| exists(cx, key).await.map(i64::from)).await.map(Reply::Integer)
 }
 
 /// `TYPE key`.
-pub async fn type_of(cx: &Context, args: &Arguments) -> Answer {
+pub async fn type_of(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let record = cx.read_versions(cx.db(), args.get(1)).await?;
     Ok(Reply::simple(if record.is_live(cx.now()) { type_name(record.kind(cx.now())) } else { "none" }))
 }
 
 /// `RENAME key newkey`.
-pub async fn rename(cx: &Context, args: &Arguments) -> Answer {
+pub async fn rename(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (from, to) = ((cx.db(), args.get(1)), (cx.db(), args.get(2)));
     if from == to {
         return if exists(cx, args.get(1)).await? { Ok(Reply::Ok) } else { Err(NO_SUCH_KEY) };
@@ -45,7 +45,7 @@ pub async fn rename(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `RENAMENX key newkey`.
-pub async fn renamenx(cx: &Context, args: &Arguments) -> Answer {
+pub async fn renamenx(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (from, to) = ((cx.db(), args.get(1)), (cx.db(), args.get(2)));
     if from == to {
         return if exists(cx, args.get(1)).await? { Ok(Reply::Integer(0)) } else { Err(NO_SUCH_KEY) };
@@ -58,7 +58,7 @@ pub async fn renamenx(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `MOVE key db`.
-pub async fn move_to(cx: &Context, args: &Arguments) -> Answer {
+pub async fn move_to(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let db = options::parse_database(args.get(2), cx.node().config.load().databases)?;
     if db == cx.db() {
         return Err(SAME_KEY);
@@ -71,7 +71,7 @@ pub async fn move_to(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `COPY source destination [DB db] [REPLACE]`.
-pub async fn copy(cx: &Context, args: &Arguments) -> Answer {
+pub async fn copy(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = options::parse_copy(args.from(3), cx.node().config.load().databases)?;
     let to = (options.db.unwrap_or(cx.db()), args.get(2));
     if to == (cx.db(), args.get(1)) {
@@ -85,9 +85,9 @@ pub async fn copy(cx: &Context, args: &Arguments) -> Answer {
 
 /// Writes what `record` holds, with its form and its expiry, to another key.
 async fn write_as(
-    cx: &Context,
+    cx: &CommandContext,
     record: &Record,
-    to: KeyAt<'_>,
+    to: DbKey<'_>,
     condition: SetCondition,
 ) -> Result<Transfer, CommandError> {
     let now = cx.now();
@@ -98,26 +98,26 @@ async fn write_as(
         // Checked before the source is copied, which may be large.
         Some(_)
             if condition == SetCondition::Nx
-                && cx.look(to.0, to.1).await.is_some_and(|to| to.is_live(now)) =>
+                && cx.peek(to.0, to.1).await.is_some_and(|to| to.is_live(now)) =>
         {
             false
         }
-        Some(View::Elements(kind)) => {
+        Some(ValueView::Elements(kind)) => {
             let is_new = condition == SetCondition::Nx;
             elements::replace(cx, to, is_new, expiry, elements::contents(record, kind)).await?
         }
         Some(view) => {
             let value = view.text().unwrap_or_default();
             let expiry = expiry.map_or(ExpiryChange::Clear, ExpiryChange::At);
-            let set = Modify::Set { value: &value, form: record.form(now), condition, expiry, get: false };
-            cx.modify(to.0, to.1, &set).await? == ModifyReply::Done
+            let set = Rmw::Set { value: &value, form: record.encoding(now), condition, expiry, get: false };
+            cx.rmw(to.0, to.1, &set).await? == RmwReply::Done
         }
     };
     Ok(if is_written { Transfer::Done } else { Transfer::Occupied })
 }
 
 /// A key and its database.
-type KeyAt<'a> = (u8, &'a [u8]);
+type DbKey<'a> = (u8, &'a [u8]);
 
 /// How a transfer ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,15 +132,15 @@ enum Transfer {
 
 /// Copies a key to another place, and deletes the source.
 async fn transfer(
-    cx: &Context,
-    from: KeyAt<'_>,
-    to: KeyAt<'_>,
+    cx: &CommandContext,
+    from: DbKey<'_>,
+    to: DbKey<'_>,
     condition: SetCondition,
 ) -> Result<Transfer, CommandError> {
     let record = cx.read(from.0, from.1).await?;
-    let ended = write_as(cx, &record, to, condition).await?;
-    if ended == Transfer::Done {
-        cx.modify(from.0, from.1, &Modify::Delete).await?;
+    let result = write_as(cx, &record, to, condition).await?;
+    if result == Transfer::Done {
+        cx.rmw(from.0, from.1, &Rmw::Delete).await?;
     }
-    Ok(ended)
+    Ok(result)
 }

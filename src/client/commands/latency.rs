@@ -2,8 +2,8 @@
 
 use gyre_protocol::{Args, Reply};
 
-use crate::client::commands::Answer;
-use crate::client::commands::words::{is, number, refusal, shown};
+use crate::client::commands::CommandResult;
+use crate::client::commands::args::{is, number, printable, text_error};
 use crate::client::metrics::CommandStats;
 use crate::client::metrics::latency::{LatencyMonitor, Spike};
 use crate::config::Config;
@@ -15,14 +15,19 @@ const GRAPH_ROWS: u64 = 4;
 /// `LATENCY LATEST`: event, time, latest and worst milliseconds.
 pub fn latest(monitor: &LatencyMonitor) -> Reply {
     let event = |(name, spike, worst): (&'static str, Spike, u64)| {
-        Reply::Array(vec![Reply::text(name), number(spike.unix_seconds), number(spike.millis), number(worst)])
+        Reply::Array(vec![
+            Reply::text(name),
+            number(spike.unix_seconds),
+            number(spike.duration_ms),
+            number(worst),
+        ])
     };
     Reply::Array(monitor.latest().into_iter().map(event).collect())
 }
 
 /// `LATENCY HISTORY event`: time and milliseconds of each spike.
 pub fn history(monitor: &LatencyMonitor, args: Args<'_>) -> Reply {
-    let spike = |spike: Spike| Reply::Array(vec![number(spike.unix_seconds), number(spike.millis)]);
+    let spike = |spike: Spike| Reply::Array(vec![number(spike.unix_seconds), number(spike.duration_ms)]);
     Reply::Array(monitor.history(args.arg(2)).into_iter().map(spike).collect())
 }
 
@@ -38,15 +43,16 @@ pub fn doctor(monitor: &LatencyMonitor, config: &Config) -> Reply {
 }
 
 /// `LATENCY GRAPH event`: the latest spikes as columns, the newest to the right.
-pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> Answer {
+pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> CommandResult {
     let name = args.arg(2);
     let spikes = monitor.history(name);
-    let shown_from = spikes.len().saturating_sub(GRAPH_COLUMNS);
-    let millis: Vec<u64> = spikes.iter().skip(shown_from).map(|spike| spike.millis).collect();
+    let first_index = spikes.len().saturating_sub(GRAPH_COLUMNS);
+    let millis: Vec<u64> = spikes.iter().skip(first_index).map(|spike| spike.duration_ms).collect();
     let (Some(high), Some(low)) = (millis.iter().max(), millis.iter().min()) else {
-        return Err(refusal(format!("ERR No samples available for event '{}'", shown(name))));
+        return Err(text_error(format!("ERR No samples available for event '{}'", printable(name))));
     };
-    let heading = format!("{} - high {high} ms, low {low} ms\n{}\n", shown(name), "-".repeat(GRAPH_COLUMNS));
+    let heading =
+        format!("{} - high {high} ms, low {low} ms\n{}\n", printable(name), "-".repeat(GRAPH_COLUMNS));
     Ok(Reply::verbatim(heading + &columns(&millis, *high)))
 }
 
@@ -54,11 +60,11 @@ pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> Answer {
 pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
     let names = args.from(2);
     let is_wanted = |command: &CommandStats| {
-        let asked = |name: &[u8]| {
+        let matches_name = |name: &[u8]| {
             is(name, command.name)
                 || command.name.split_once('|').is_some_and(|(container, _)| is(name, container))
         };
-        command.calls > 0 && (names.is_empty() || names.iter().any(asked))
+        command.calls > 0 && (names.is_empty() || names.iter().any(matches_name))
     };
     let entry = |command: &CommandStats| {
         let bounds = command.latency.powers_of_two().into_iter();
@@ -110,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn reset_counts_what_it_forgets() {
+    fn reset_returns_the_number_of_cleared_events() {
         let monitor = monitor();
         assert_eq!(reset(&monitor, args("LATENCY RESET fork").args()), Reply::Integer(0));
         assert_eq!(reset(&monitor, args("LATENCY RESET").args()), Reply::Integer(1));
     }
 
     #[test]
-    fn a_histogram_is_of_the_commands_named_or_of_all() {
+    fn a_histogram_covers_the_named_commands_or_all() {
         let metrics = Metrics::new(1);
         let worker = metrics.worker(0);
         for line in ["get k", "config get *", "set k v"] {

@@ -2,12 +2,12 @@
 
 use gyre_protocol::Reply;
 
+use crate::client::commands::args::is;
 use crate::client::commands::options::integer;
 use crate::client::commands::records::Records;
-use crate::client::commands::subsequence::{Common, is_too_large, longest_common, steps};
+use crate::client::commands::subsequence::{CommonSubsequence, is_too_large, longest_common, steps};
 use crate::client::commands::value::string_of;
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 const LENGTH_AND_INDEXES: CommandError =
@@ -20,7 +20,7 @@ const STEPS_INLINE_MAX: u64 = 100_000;
 
 /// What is to be answered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct LcsOptions {
     length: bool,
     indexes: bool,
     match_bytes_min: usize,
@@ -28,8 +28,8 @@ struct Wanted {
 }
 
 /// `LCS`.
-pub async fn lcs(cx: &Context, args: &Arguments) -> Answer {
-    let wanted = parse(args)?;
+pub async fn lcs(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let lcs_options = parse(args)?;
     let footprint = Footprint::default();
     let records = Records::read(cx, args.from(1).take(2), &footprint).await?;
     let strings = records.iter().map(|record| string_of(record, cx.now())).collect::<Result<Vec<_>, _>>()?;
@@ -48,39 +48,39 @@ pub async fn lcs(cx: &Context, args: &Arguments) -> Answer {
         let work = tokio::task::spawn_blocking(move || longest_common(&first, &second));
         work.await.map_err(|_| CommandError::text("ERR the server is stopping"))?
     };
-    Ok(render(common, wanted))
+    Ok(render(common, lcs_options))
 }
 
-fn parse(args: &Arguments) -> Result<Wanted, CommandError> {
-    let mut wanted = Wanted::default();
+fn parse(args: &Arguments) -> Result<LcsOptions, CommandError> {
+    let mut lcs_options = LcsOptions::default();
     let mut options = args.from(3);
     while let Some(option) = options.next() {
         match () {
-            () if is(option, "len") => wanted.length = true,
-            () if is(option, "idx") => wanted.indexes = true,
-            () if is(option, "withmatchlen") => wanted.match_lengths = true,
+            () if is(option, "len") => lcs_options.length = true,
+            () if is(option, "idx") => lcs_options.indexes = true,
+            () if is(option, "withmatchlen") => lcs_options.match_lengths = true,
             () if is(option, "minmatchlen") => {
                 let minimum = integer(options.next().ok_or(CommandError::SYNTAX)?)?;
-                wanted.match_bytes_min = usize::try_from(minimum).unwrap_or(0);
+                lcs_options.match_bytes_min = usize::try_from(minimum).unwrap_or(0);
             }
             () => return Err(CommandError::SYNTAX),
         }
     }
-    if wanted.length && wanted.indexes { Err(LENGTH_AND_INDEXES) } else { Ok(wanted) }
+    if lcs_options.length && lcs_options.indexes { Err(LENGTH_AND_INDEXES) } else { Ok(lcs_options) }
 }
 
-fn render(common: Common, wanted: Wanted) -> Reply {
-    if wanted.length {
+fn render(common: CommonSubsequence, lcs_options: LcsOptions) -> Reply {
+    if lcs_options.length {
         return Reply::count(common.bytes.len());
     }
-    if !wanted.indexes {
+    if !lcs_options.indexes {
         return Reply::Bulk(common.bytes);
     }
     let pair = |(from, to): (usize, usize)| Reply::Array(vec![Reply::count(from), Reply::count(to)]);
-    let matches = common.matches.iter().filter(|run| run.length() >= wanted.match_bytes_min);
+    let matches = common.matches.iter().filter(|run| run.length() >= lcs_options.match_bytes_min);
     let rows = matches.map(|run| {
         let mut row = vec![pair(run.first), pair(run.second)];
-        row.extend(wanted.match_lengths.then(|| Reply::count(run.length())));
+        row.extend(lcs_options.match_lengths.then(|| Reply::count(run.length())));
         Reply::Array(row)
     });
     Reply::map([("matches", Reply::Array(rows.collect())), ("len", Reply::count(common.bytes.len()))])
@@ -90,29 +90,29 @@ fn render(common: Common, wanted: Wanted) -> Reply {
 mod tests {
     use super::*;
 
-    fn wanted(line: &str) -> Result<Wanted, CommandError> {
+    fn lcs_options(line: &str) -> Result<LcsOptions, CommandError> {
         parse(&line.split(' ').map(str::as_bytes).collect())
     }
 
     #[test]
     fn options_are_checked() {
-        assert_eq!(wanted("LCS a b"), Ok(Wanted::default()));
-        assert_eq!(wanted("LCS a b MINMATCHLEN -1"), Ok(Wanted::default()));
-        assert_eq!(wanted("LCS a b LEN IDX"), Err(LENGTH_AND_INDEXES));
-        assert_eq!(wanted("LCS a b MINMATCHLEN"), Err(CommandError::SYNTAX));
-        assert_eq!(wanted("LCS a b MINMATCHLEN x"), Err(CommandError::NOT_AN_INTEGER));
-        assert_eq!(wanted("LCS a b foo"), Err(CommandError::SYNTAX));
+        assert_eq!(lcs_options("LCS a b"), Ok(LcsOptions::default()));
+        assert_eq!(lcs_options("LCS a b MINMATCHLEN -1"), Ok(LcsOptions::default()));
+        assert_eq!(lcs_options("LCS a b LEN IDX"), Err(LENGTH_AND_INDEXES));
+        assert_eq!(lcs_options("LCS a b MINMATCHLEN"), Err(CommandError::SYNTAX));
+        assert_eq!(lcs_options("LCS a b MINMATCHLEN x"), Err(CommandError::NOT_AN_INTEGER));
+        assert_eq!(lcs_options("LCS a b foo"), Err(CommandError::SYNTAX));
     }
 
     #[test]
     fn runs_are_rendered_from_the_last_with_their_lengths() {
         let common = longest_common(b"ohmytext", b"mynewtext");
-        let answer = |line| render(common.clone(), wanted(line).unwrap());
-        assert_eq!(answer("LCS a b"), Reply::bulk(&b"mytext"[..]));
-        assert_eq!(answer("LCS a b len"), Reply::Integer(6));
+        let reply = |line| render(common.clone(), lcs_options(line).unwrap());
+        assert_eq!(reply("LCS a b"), Reply::bulk(&b"mytext"[..]));
+        assert_eq!(reply("LCS a b len"), Reply::Integer(6));
         let numbers = |a, b| Reply::Array(vec![Reply::Integer(a), Reply::Integer(b)]);
         let row = Reply::Array(vec![numbers(4, 7), numbers(5, 8), Reply::Integer(4)]);
         let expected = Reply::map([("matches", Reply::Array(vec![row])), ("len", Reply::Integer(6))]);
-        assert_eq!(answer("LCS a b idx minmatchlen 4 withmatchlen"), expected);
+        assert_eq!(reply("LCS a b idx minmatchlen 4 withmatchlen"), expected);
     }
 }

@@ -1,9 +1,9 @@
 //! The functions that run commands, by what they are about. Rows of the command table name them.
 //!
-//! Those that answer at once take what they need of an [`Immediate`]; all others are `async` functions over a [`Context`].
+//! Those that answer at once take what they need of an [`ImmediateContext`]; all others are `async` functions over a [`CommandContext`].
 
 pub mod acl;
-pub mod ahead;
+pub mod args;
 pub mod bitfield;
 pub mod bitmap;
 pub mod bits;
@@ -34,6 +34,7 @@ pub mod multi;
 pub mod object;
 pub mod options;
 pub mod pubsub;
+pub mod read_ahead;
 pub mod records;
 pub mod replicas;
 pub mod scan;
@@ -50,14 +51,13 @@ mod tests;
 pub mod transaction;
 pub mod value;
 pub mod wait;
-pub mod words;
 
-pub use context::{Context, Immediate};
+pub use context::{CommandContext, ImmediateContext};
 pub use error::CommandError;
 pub use gyre_protocol::OwnedArgs as Arguments;
 
 /// What a command answers: a reply, or an error that [`error`] turns into RESP text.
-pub type Answer = Result<gyre_protocol::Reply, CommandError>;
+pub type CommandResult = Result<gyre_protocol::Reply, CommandError>;
 
 /// The version of Redis that drivers switch features on by. Commands, replies and errors are those of 7.2; redis-py has its client-side cache
 /// from 7.4 on.

@@ -3,38 +3,38 @@
 //! MGET takes each key by itself. The others are transactions.
 
 use gyre_protocol::Reply;
-use gyre_storage::{KeyRef, View};
+use gyre_storage::{KeyRef, ValueView};
 
 use crate::client::commands::gather::gather;
 use crate::client::commands::records::Records;
 use crate::client::commands::value::{exists, string_len};
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 /// `MGET key …`.
-pub async fn mget(cx: &Context, args: &Arguments) -> Answer {
+pub async fn mget(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let footprint = Footprint::default();
     let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
     records.iter().try_for_each(|record| footprint.add_value(cx, string_len(record, now)))?;
     // A collection is answered like a key that is not there.
-    let texts = records.iter().map(|record| record.view(now).and_then(View::text));
+    let texts = records.iter().map(|record| record.view(now).and_then(ValueView::text));
     Ok(Reply::Array(texts.map(|text| text.map_or(Reply::Null, Reply::bulk)).collect()))
 }
 
 /// `MSET key value …`.
-pub async fn mset(cx: &Context, args: &Arguments) -> Answer {
+pub async fn mset(cx: &CommandContext, args: &Arguments) -> CommandResult {
     set_all(cx, pairs(args, MSET_ARITY)?).await?;
     Ok(Reply::Ok)
 }
 
 /// `MSETNX key value …`: all or nothing.
-pub async fn msetnx(cx: &Context, args: &Arguments) -> Answer {
+pub async fn msetnx(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let pairs = pairs(args, MSETNX_ARITY)?;
-    let is_any_there = gather(pairs.clone(), |(key, _)| exists(cx, key)).await?.contains(&true);
-    if !is_any_there {
+    let any_exists = gather(pairs.clone(), |(key, _)| exists(cx, key)).await?.contains(&true);
+    if !any_exists {
         set_all(cx, pairs).await?;
     }
-    Ok(Reply::Integer((!is_any_there).into()))
+    Ok(Reply::Integer((!any_exists).into()))
 }
 
 const MSET_ARITY: CommandError = CommandError::text("ERR wrong number of arguments for 'mset' command");
@@ -52,7 +52,10 @@ fn pairs(
 }
 
 /// In their order: of a key that occurs twice the last value counts.
-async fn set_all(cx: &Context, pairs: impl Iterator<Item = Pair<'_>> + Clone) -> Result<(), CommandError> {
+async fn set_all(
+    cx: &CommandContext,
+    pairs: impl Iterator<Item = Pair<'_>> + Clone,
+) -> Result<(), CommandError> {
     if let Some(transaction) = cx.transaction() {
         transaction.read_all(cx, pairs.clone().map(|(key, _)| KeyRef::new(cx.db(), key))).await?;
     }

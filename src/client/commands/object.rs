@@ -1,11 +1,13 @@
 //! What is known about a key's value besides the value: OBJECT and MEMORY USAGE.
 
 use gyre_protocol::Reply;
-use gyre_storage::{Element, Elements, FORMED_BYTES_MAX, Form, Kind, Record, UnixMillis, parse_integer};
+use gyre_storage::{
+    EMBSTR_BYTES_MAX, Element, ElementKind, Elements, Record, StringEncoding, UnixMillis, parse_integer,
+};
 
+use crate::client::commands::args::is;
 use crate::client::commands::options::integer;
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
 const NO_FREQUENCIES: CommandError = CommandError::text(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
@@ -20,7 +22,7 @@ const LIST_PACK_BYTES: usize = 8 << 10;
 
 /// What OBJECT asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Aspect {
+pub enum ObjectSubcommand {
     /// `ENCODING`: how Redis would hold the value.
     Encoding,
     /// `FREQ`: not tracked.
@@ -32,23 +34,23 @@ pub enum Aspect {
 }
 
 /// `OBJECT ENCODING|FREQ|IDLETIME|REFCOUNT key`: null for a key that does not exist.
-pub async fn object(cx: &Context, args: &Arguments, aspect: Aspect) -> Answer {
+pub async fn object(cx: &CommandContext, args: &Arguments, subcommand: ObjectSubcommand) -> CommandResult {
     let record = cx.read(cx.db(), args.get(2)).await?;
     let now = cx.now();
     let Some(view) = record.view(now) else { return Ok(Reply::Null) };
-    Ok(match aspect {
-        Aspect::Encoding => Reply::text(match view.text() {
-            Some(value) => encoding(&value, record.form(now)),
+    Ok(match subcommand {
+        ObjectSubcommand::Encoding => Reply::text(match view.text() {
+            Some(value) => encoding(&value, record.encoding(now)),
             None => record.elements().map_or("", collection_encoding),
         }),
-        Aspect::Frequency => return Err(NO_FREQUENCIES),
-        Aspect::IdleTime => Reply::Integer(idle_seconds(&record, now)),
-        Aspect::References => Reply::Integer(1),
+        ObjectSubcommand::Frequency => return Err(NO_FREQUENCIES),
+        ObjectSubcommand::IdleTime => Reply::Integer(idle_seconds(&record, now)),
+        ObjectSubcommand::References => Reply::Integer(1),
     })
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`: about the bytes that one replica's cache needs for the key.
-pub async fn memory_usage(cx: &Context, args: &Arguments) -> Answer {
+pub async fn memory_usage(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let mut options = args.from(3);
     while let Some(option) = options.next() {
         let argument = options.next().ok_or(CommandError::SYNTAX)?;
@@ -63,10 +65,10 @@ pub async fn memory_usage(cx: &Context, args: &Arguments) -> Answer {
     Ok(Reply::count(record.bytes() + args.get(2).len() + ENTRY_BYTES))
 }
 
-fn encoding(value: &[u8], form: Option<Form>) -> &'static str {
+fn encoding(value: &[u8], form: Option<StringEncoding>) -> &'static str {
     match form {
         None if parse_integer(value).is_some() => "int",
-        None | Some(Form::Text) if value.len() <= FORMED_BYTES_MAX => "embstr",
+        None | Some(StringEncoding::Text) if value.len() <= EMBSTR_BYTES_MAX => "embstr",
         _ => "raw",
     }
 }
@@ -80,22 +82,24 @@ fn collection_encoding(elements: &Elements) -> &'static str {
         elements.len(kind) <= count_max && all.all(|element| longest(element) <= bytes_max)
     };
     match kind {
-        Kind::Hash if is_short(512, 64) => "listpack",
-        Kind::Hash => "hashtable",
-        Kind::Set if elements.len(kind) <= 512 && all_integers(elements) => "intset",
-        Kind::Set if is_short(128, 64) => "listpack",
-        Kind::Set => "hashtable",
-        Kind::SortedSet if is_short(128, 64) => "listpack",
-        Kind::SortedSet => "skiplist",
-        Kind::List if elements.iter(kind, 0).map(longest).sum::<usize>() <= LIST_PACK_BYTES => "listpack",
-        Kind::List => "quicklist",
-        Kind::Stream | Kind::Entry => "stream",
-        Kind::Head | Kind::Chunk | Kind::Sketch => "",
+        ElementKind::Hash if is_short(512, 64) => "listpack",
+        ElementKind::Hash => "hashtable",
+        ElementKind::Set if elements.len(kind) <= 512 && all_integers(elements) => "intset",
+        ElementKind::Set if is_short(128, 64) => "listpack",
+        ElementKind::Set => "hashtable",
+        ElementKind::SortedSet if is_short(128, 64) => "listpack",
+        ElementKind::SortedSet => "skiplist",
+        ElementKind::List if elements.iter(kind, 0).map(longest).sum::<usize>() <= LIST_PACK_BYTES => {
+            "listpack"
+        }
+        ElementKind::List => "quicklist",
+        ElementKind::Stream | ElementKind::StreamEntry => "stream",
+        ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch => "",
     }
 }
 
 fn all_integers(set: &Elements) -> bool {
-    set.iter(Kind::Set, 0).all(|member| parse_integer(member.name()).is_some())
+    set.iter(ElementKind::Set, 0).all(|member| parse_integer(member.name()).is_some())
 }
 
 fn idle_seconds(record: &Record, now: UnixMillis) -> i64 {
@@ -117,8 +121,8 @@ mod tests {
             (b"", None, "embstr"),
             (&[b'x'; 44], None, "embstr"),
             (&[b'x'; 45], None, "raw"),
-            (b"17", Some(Form::Text), "embstr"),
-            (b"17", Some(Form::Raw), "raw"),
+            (b"17", Some(StringEncoding::Text), "embstr"),
+            (b"17", Some(StringEncoding::Raw), "raw"),
         ] {
             assert_eq!(encoding(value, form), expected, "{value:?} {form:?}");
         }
@@ -127,7 +131,7 @@ mod tests {
     #[test]
     fn idle_time_counts_from_the_last_write() {
         let version = Version { hlc: Hlc::from_millis(5_000), node: 1 };
-        let record = Record::of_register(version, None, Some(b"v"));
+        let record = Record::from_register(version, None, Some(b"v"));
         assert_eq!(idle_seconds(&record, UnixMillis(12_999)), 7);
         assert_eq!(idle_seconds(&record, UnixMillis(1)), 0, "a clock behind the writer's");
     }

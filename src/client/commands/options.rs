@@ -1,13 +1,13 @@
 //! Arguments of the string and key commands, read as Redis 7.2 reads them and refused in its words.
 
-use gyre_cluster::modify::ExpireCondition;
-pub use gyre_cluster::modify::{ExpiryChange, SetCondition as Condition};
+use gyre_cluster::rmw::ExpireCondition;
+pub use gyre_cluster::rmw::{ExpiryChange, SetCondition};
 use gyre_storage::{UnixMillis, parse_integer};
 
 use crate::client::commands::CommandError;
-use crate::client::commands::words::{is, refusal, shown};
+use crate::client::commands::args::{is, printable, text_error};
 
-const UNIT_CONFLICT: CommandError =
+const NX_CONFLICT: CommandError =
     CommandError::text("ERR NX and XX, GT or LT options at the same time are not compatible");
 const GT_LT_CONFLICT: CommandError =
     CommandError::text("ERR GT and LT options at the same time are not compatible");
@@ -24,7 +24,7 @@ const BAD_CURSOR: CommandError = CommandError::text("ERR invalid cursor");
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetOptions {
     /// `NX`, `XX`.
-    pub condition: Condition,
+    pub condition: SetCondition,
     /// `EX`, `PX`, `EXAT`, `PXAT`, `KEEPTTL`; [`ExpiryChange::Clear`] without them.
     pub expiry: ExpiryChange,
     pub get: bool,
@@ -79,8 +79,8 @@ pub fn parse_set<'a>(
                 time = Some(expiry_option(time, unit, options.next())?);
             }
             Some(_) => return Err(CommandError::SYNTAX),
-            None if is(option, "nx") && out.condition != Condition::Xx => out.condition = Condition::Nx,
-            None if is(option, "xx") && out.condition != Condition::Nx => out.condition = Condition::Xx,
+            None if is(option, "nx") && out.condition != SetCondition::Xx => out.condition = SetCondition::Nx,
+            None if is(option, "xx") && out.condition != SetCondition::Nx => out.condition = SetCondition::Xx,
             None if is(option, "get") => out.get = true,
             None if is(option, "keepttl") && time.is_none() => out.expiry = ExpiryChange::Keep,
             None => return Err(CommandError::SYNTAX),
@@ -147,11 +147,11 @@ pub fn parse_expiry(
     now: UnixMillis,
     command: &'static str,
 ) -> Result<UnixMillis, CommandError> {
-    let written = integer(argument)?;
-    if written <= 0 {
+    let time_value = integer(argument)?;
+    if time_value <= 0 {
         return Err(invalid_expire_time(command));
     }
-    let at = absolute(written, unit, now).ok_or_else(|| invalid_expire_time(command))?;
+    let at = absolute(time_value, unit, now).ok_or_else(|| invalid_expire_time(command))?;
     u64::try_from(at).map(UnixMillis).map_err(|_| invalid_expire_time(command))
 }
 
@@ -184,7 +184,7 @@ fn parse_expire_condition<'a>(
         *flag = true;
     }
     match (nx, xx, gt, lt) {
-        (true, _, _, _) if xx || gt || lt => Err(UNIT_CONFLICT),
+        (true, _, _, _) if xx || gt || lt => Err(NX_CONFLICT),
         (_, _, true, true) => Err(GT_LT_CONFLICT),
         (true, _, _, _) => Ok(ExpireCondition::Nx),
         (_, _, true, _) => Ok(ExpireCondition::Gt),
@@ -195,19 +195,19 @@ fn parse_expire_condition<'a>(
     }
 }
 
-/// `written` in milliseconds since the epoch; `None` if that leaves 64 bits.
-fn absolute(written: i64, unit: TimeUnit, now: UnixMillis) -> Option<i64> {
-    let millis = if unit.seconds { written.checked_mul(1_000)? } else { written };
+/// `time_value` in milliseconds since the epoch; `None` if that leaves 64 bits.
+fn absolute(time_value: i64, unit: TimeUnit, now: UnixMillis) -> Option<i64> {
+    let millis = if unit.seconds { time_value.checked_mul(1_000)? } else { time_value };
     let start = if unit.relative { i64::try_from(now.0).ok()? } else { 0 };
     millis.checked_add(start)
 }
 
 fn invalid_expire_time(command: &'static str) -> CommandError {
-    refusal(format!("ERR invalid expire time in '{command}' command"))
+    text_error(format!("ERR invalid expire time in '{command}' command"))
 }
 
 fn unsupported_option(option: &[u8]) -> CommandError {
-    refusal(format!("ERR Unsupported option {}", shown(option)))
+    text_error(format!("ERR Unsupported option {}", printable(option)))
 }
 
 /// The offset of SETRANGE, in bytes.

@@ -4,7 +4,7 @@ use gyre_storage::{KeyRef, Record};
 use hashbrown::HashMap;
 
 use crate::client::commands::gather::gather;
-use crate::client::commands::{CommandError, Context};
+use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::Footprint;
 
 /// The records of a command's keys.
@@ -21,7 +21,7 @@ impl Records {
     /// # Errors
     /// A read has failed, or the records do not fit in memory.
     pub async fn read<'a>(
-        cx: &Context,
+        cx: &CommandContext,
         keys: impl Iterator<Item = &'a [u8]>,
         footprint: &Footprint,
     ) -> Result<Records, CommandError> {

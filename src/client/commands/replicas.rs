@@ -7,16 +7,18 @@ use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use crate::client::commands::value::size_of;
-use crate::client::commands::{Answer, Arguments, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandResult};
 
 /// `GYRE REPLICAS key`: a map for each replica, the primary first. Reads and repairs nothing else.
-pub async fn replicas(cx: &Context, args: &Arguments) -> Answer {
+pub async fn replicas(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(2);
     let states = cx.replicas(cx.db(), key).await?;
     let topology = cx.node().topology.load();
     let replicas = states.iter().map(|(id, state)| {
         let is_up = cx.node().peers.is_up(*id);
-        Reply::map(place(*id, (**topology).as_ref(), is_up).into_iter().chain(content(state, cx.now())))
+        Reply::map(
+            node_fields(*id, (**topology).as_ref(), is_up).into_iter().chain(state_fields(state, cx.now())),
+        )
     });
     Ok(Reply::map([
         ("key", Reply::bulk(key)),
@@ -26,7 +28,7 @@ pub async fn replicas(cx: &Context, args: &Arguments) -> Answer {
     ]))
 }
 
-fn place(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'static str, Reply); 3] {
+fn node_fields(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'static str, Reply); 3] {
     let member = topology.and_then(|topology| topology.members.get(&id));
     let address = member.map(|member| member.client_addr.to_string()).unwrap_or_default();
     [("id", Reply::text(id.to_string())), ("address", Reply::text(address)), ("up", Reply::Boolean(is_up))]
@@ -34,15 +36,15 @@ fn place(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'static str
 
 /// State, newest version, digest, bytes of the value, expiry in Unix milliseconds, counter cells, siblings; null where
 /// there is nothing to tell.
-fn content(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply); 7] {
+fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply); 7] {
     let names = ["state", "version", "digest", "bytes", "expires-at-ms", "counter-cells", "siblings"];
     let values = match state {
-        ReplicaState::Silent => [Reply::text("unresponsive"), NULL, NULL, NULL, NULL, NULL, NULL],
-        ReplicaState::Holds(record) if record.is_absent() => {
+        ReplicaState::Unresponsive => [Reply::text("unresponsive"), NULL, NULL, NULL, NULL, NULL, NULL],
+        ReplicaState::Record(record) if record.is_absent() => {
             [Reply::text("absent"), NULL, NULL, NULL, NULL, NULL, NULL]
         }
-        ReplicaState::Holds(record) => [
-            Reply::text(condition(record, now)),
+        ReplicaState::Record(record) => [
+            Reply::text(liveness(record, now)),
             // In decimal milliseconds, counter, and the coordinator that stamped it: as the log writes versions.
             Reply::text(format!("{:?}", record.newest_version())),
             Reply::text(format!("{:016x}", record.digest())),
@@ -58,7 +60,7 @@ fn content(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply); 7] 
 
 const NULL: Reply = Reply::Null;
 
-fn condition(record: &Record, now: UnixMillis) -> &'static str {
+fn liveness(record: &Record, now: UnixMillis) -> &'static str {
     match () {
         () if record.is_live(now) => "live",
         () if record.has_expired(now) => "expired",
@@ -69,8 +71,8 @@ fn condition(record: &Record, now: UnixMillis) -> &'static str {
 /// Whether every replica answered, and all with the same record.
 fn agree(states: &[(NodeId, ReplicaState)]) -> bool {
     let digest = |state: &ReplicaState| match state {
-        ReplicaState::Holds(record) => Some((record.is_absent(), record.digest())),
-        ReplicaState::Silent => None,
+        ReplicaState::Record(record) => Some((record.is_absent(), record.digest())),
+        ReplicaState::Unresponsive => None,
     };
     let first = states.first().and_then(|(_, state)| digest(state));
     first.is_some() && states.iter().all(|(_, state)| digest(state) == first)
@@ -84,48 +86,48 @@ mod tests {
 
     const NOW: UnixMillis = UnixMillis(10_000);
 
-    fn holds(millis: u64, expiry: Option<u64>, value: Option<&[u8]>) -> ReplicaState {
+    fn replica_with(millis: u64, expiry: Option<u64>, value: Option<&[u8]>) -> ReplicaState {
         let version = Version { hlc: Hlc::from_millis(millis), node: 7 };
-        ReplicaState::Holds(Record::of_register(version, expiry.map(UnixMillis), value))
+        ReplicaState::Record(Record::from_register(version, expiry.map(UnixMillis), value))
     }
 
     /// The values of the map by name.
-    fn shown(state: &ReplicaState) -> Vec<Reply> {
-        content(state, NOW).into_iter().map(|(_, value)| value).collect()
+    fn values(state: &ReplicaState) -> Vec<Reply> {
+        state_fields(state, NOW).into_iter().map(|(_, value)| value).collect()
     }
 
     #[test]
     fn a_live_key_shows_version_length_and_expiry() {
-        let shown = shown(&holds(5, Some(20_000), Some(b"value")));
-        assert_eq!(shown[..2], [Reply::text("live"), Reply::text("5.0@0000000000000007")]);
-        assert_eq!(shown[3..], [5, 20_000, 0, 1].map(Reply::Integer));
+        let values = values(&replica_with(5, Some(20_000), Some(b"value")));
+        assert_eq!(values[..2], [Reply::text("live"), Reply::text("5.0@0000000000000007")]);
+        assert_eq!(values[3..], [5, 20_000, 0, 1].map(Reply::Integer));
     }
 
     #[test]
-    fn what_is_not_live_says_why() {
+    fn a_key_that_is_not_live_shows_the_reason() {
         let states = [
-            (holds(5, None, None), "deleted"),
-            (holds(5, Some(9_999), Some(b"v")), "expired"),
-            (ReplicaState::Holds(Record::ABSENT), "absent"),
-            (ReplicaState::Silent, "unresponsive"),
+            (replica_with(5, None, None), "deleted"),
+            (replica_with(5, Some(9_999), Some(b"v")), "expired"),
+            (ReplicaState::Record(Record::ABSENT), "absent"),
+            (ReplicaState::Unresponsive, "unresponsive"),
         ];
-        for (state, word) in states {
-            let shown = shown(&state);
-            assert_eq!((&shown[0], &shown[3]), (&Reply::text(word), &Reply::Null));
+        for (state, expected) in states {
+            let values = values(&state);
+            assert_eq!((&values[0], &values[3]), (&Reply::text(expected), &Reply::Null));
         }
     }
 
     #[test]
-    fn replicas_agree_when_all_answer_with_the_same_record() {
+    fn replicas_agree_when_all_return_the_same_record() {
         let agreed = |states: &[ReplicaState]| {
             agree(&states.iter().map(|state| (NodeId(1), state.clone())).collect::<Vec<_>>())
         };
-        let absent = ReplicaState::Holds(Record::ABSENT);
-        assert!(agreed(&[holds(5, None, Some(b"v")), holds(5, None, Some(b"v"))]));
+        let absent = ReplicaState::Record(Record::ABSENT);
+        assert!(agreed(&[replica_with(5, None, Some(b"v")), replica_with(5, None, Some(b"v"))]));
         assert!(agreed(&[absent.clone(), absent.clone()]));
-        assert!(!agreed(&[holds(5, None, Some(b"v")), holds(6, None, Some(b"v"))]));
-        assert!(!agreed(&[holds(5, None, Some(b"v")), absent]));
-        assert!(!agreed(&[holds(5, None, Some(b"v")), ReplicaState::Silent]));
-        assert!(!agreed(&[ReplicaState::Silent, ReplicaState::Silent]));
+        assert!(!agreed(&[replica_with(5, None, Some(b"v")), replica_with(6, None, Some(b"v"))]));
+        assert!(!agreed(&[replica_with(5, None, Some(b"v")), absent]));
+        assert!(!agreed(&[replica_with(5, None, Some(b"v")), ReplicaState::Unresponsive]));
+        assert!(!agreed(&[ReplicaState::Unresponsive, ReplicaState::Unresponsive]));
     }
 }

@@ -1,6 +1,6 @@
 //! Going through the keys of the whole cluster: SCAN, KEYS, RANDOMKEY.
 //!
-//! Keys are visited in ring order, and a cursor is a position on the ring, with the name of what was read [`ahead`]. Positions
+//! Keys are visited in ring order, and a cursor is a position on the ring, with the name of what was read [`read_ahead`]. Positions
 //! never change, so that a key which is there during the whole scan is returned, whatever else comes and goes and whichever
 //! nodes are asked.
 
@@ -9,11 +9,11 @@ use gyre_protocol::Reply;
 use gyre_storage::KeysPage;
 use gyre_storage::key::slot_of;
 
-use crate::client::commands::ahead::{self, Scan};
+use crate::client::commands::args::is;
 use crate::client::commands::options;
+use crate::client::commands::read_ahead::{self, ScanSpec};
 use crate::client::commands::value::{self, exists};
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 /// Behind the last position prefix.
@@ -28,23 +28,23 @@ const KEYS_PAGE: usize = 10_000;
 const RANDOM_PAGE: usize = 32;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
-pub async fn scan(cx: &Context, args: &Arguments) -> Answer {
+pub async fn scan(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let cursor = options::parse_cursor(args.get(1))?;
     let options = options::parse_scan(args.from(2))?;
     options.pattern.map_or(Ok(()), glob::check)?;
     let (start, end) = options.pattern.map_or((0, RING_END), range_of_pattern);
-    let from = ahead::position_of(cursor).max(start);
+    let from = read_ahead::position_of(cursor).max(start);
     if from >= end {
         return Ok(page_reply(0, Vec::new()));
     }
-    let (count, ahead) = (options.count.min(SCAN_KEYS_MAX), &cx.shared().scans);
-    let scan = Scan { db: cx.db(), end, level: cx.levels().reading() };
-    let (mut keys, next) = match ahead.take(scan, cursor, count) {
+    let (count, cache) = (options.count.min(SCAN_KEYS_MAX), &cx.shared().scan_read_ahead);
+    let scan = ScanSpec { db: cx.db(), end, level: cx.levels().read_level() };
+    let (mut keys, next) = match cache.take(scan, cursor, count) {
         Some(taken) => taken,
         None => {
-            let mut page = cx.scan(cx.db(), from, end, count.max(ahead::KEYS)).await?;
+            let mut page = cx.scan(cx.db(), from, end, count.max(read_ahead::READ_AHEAD_KEYS)).await?;
             page.next = next_of(&page, from, end);
-            ahead.cut(scan, page, count)
+            cache.split_page(scan, page, count)
         }
     };
     let (now, type_name) = (cx.now(), options.type_name);
@@ -57,7 +57,7 @@ pub async fn scan(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `KEYS pattern`.
-pub async fn keys(cx: &Context, args: &Arguments) -> Answer {
+pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let pattern = args.get(1);
     if glob::is_literal(pattern) {
         let found = exists(cx, pattern).await?.then(|| Reply::bulk(pattern));
@@ -80,7 +80,7 @@ pub async fn keys(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `RANDOMKEY`: one of the first keys behind a random position. Nearly uniform, since keys are spread evenly.
-pub async fn randomkey(cx: &Context) -> Answer {
+pub async fn randomkey(cx: &CommandContext) -> CommandResult {
     let origin = rand::random_range(0..RING_END);
     let found = match random_of(cx, origin, RING_END).await? {
         Some(key) => Some(key),
@@ -90,7 +90,7 @@ pub async fn randomkey(cx: &Context) -> Answer {
 }
 
 /// One of the first keys in a range of positions.
-async fn random_of(cx: &Context, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
+async fn random_of(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
     let mut from = (start < end).then_some(start);
     while let Some(start) = from {
         let mut page = cx.scan(cx.db(), start, end, RANDOM_PAGE).await?;
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spelled_out_tag_narrows_the_scan_to_its_slot() {
+    fn a_literal_hash_tag_narrows_the_scan_to_its_slot() {
         let (start, end) = range_of_pattern(b"x{user}*");
         assert_eq!(end - start, SLOT_WIDTH);
         for key in [&b"x{user}"[..], b"x{user}:1", b"x{user}{other}"] {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_always_moves_on_and_ends_at_the_end() {
+    fn a_scan_always_advances_and_stops_at_the_end() {
         let page = |next| KeysPage { keys: Vec::new(), next };
         assert_eq!(next_of(&page(Some(8)), 7, 10), Some(8));
         for next in [None, Some(7), Some(6), Some(10), Some(11)] {

@@ -4,17 +4,17 @@ use std::rc::Rc;
 
 use gyre_cluster::topology::Databases;
 use gyre_protocol::{Reply, Resp, integer};
-use gyre_scripting::{Code, shebang};
+use gyre_scripting::{ScriptCode, shebang};
 
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
-use crate::client::jobs::Job;
+use crate::client::commands::args::is;
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::scripts::{self, SCRIPTS_DB, ScriptRequest, sources};
+use crate::client::transaction_request::TransactionRequest;
 
 const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
 /// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and both read-only.
-pub async fn eval(cx: &Context, args: &Arguments) -> Answer {
+pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (is_sha, is_read_only) =
         (is_one_of(args, ["evalsha", "evalsha_ro"]), is_one_of(args, ["eval_ro", "evalsha_ro"]));
     let (keys, arguments) = keys_and_arguments(args)?;
@@ -25,10 +25,10 @@ pub async fn eval(cx: &Context, args: &Arguments) -> Answer {
         true => sources::find(cx, args.get(1)).await?.ok_or(NO_SCRIPT)?,
         false => sources::evaluated(cx, args.get(1)).await?,
     };
-    let promised =
+    let header =
         shebang::script(source.text()).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
-    let writes_nothing = promised.flags.is_some_and(|flags| flags.contains(shebang::Flags::NO_WRITES));
-    Ok(scripts::run(cx, Code::Script(source), keys, arguments, is_read_only || writes_nothing).await)
+    let writes_nothing = header.flags.is_some_and(|flags| flags.contains(shebang::ScriptFlags::NO_WRITES));
+    Ok(scripts::run(cx, ScriptCode::Script(source), keys, arguments, is_read_only || writes_nothing).await)
 }
 
 fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
@@ -36,33 +36,33 @@ fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
 }
 
 /// Does the command as a transaction of its own.
-pub async fn as_transaction(cx: &Context, args: &Arguments) -> Reply {
+pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
-    Rc::new(Job::of(cx, resp, args.clone())).submit(cx).await
+    Rc::new(TransactionRequest::of(cx, resp, args.clone())).submit(cx).await
 }
 
-type Words = Vec<Vec<u8>>;
+type ByteStrings = Vec<Vec<u8>>;
 
 /// What follows the script, or the name of a function: how many keys, the keys, and the arguments.
-pub fn keys_and_arguments(args: &Arguments) -> Result<(Words, Words), CommandError> {
+pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings), CommandError> {
     let count = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let count =
         usize::try_from(count).map_err(|_| CommandError::text("ERR Number of keys can't be negative"))?;
     if count > args.len().saturating_sub(3) {
         return Err(CommandError::text("ERR Number of keys can't be greater than number of args"));
     }
-    let mut rest: Words = args.from(3).map(<[u8]>::to_vec).collect();
+    let mut rest: ByteStrings = args.from(3).map(<[u8]>::to_vec).collect();
     let arguments = rest.split_off(count);
     Ok((rest, arguments))
 }
 
 /// `SCRIPT LOAD script`: its SHA-1. From then on every node knows it.
-pub async fn load(cx: &Context, args: &Arguments) -> Answer {
+pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::text(sources::load(cx, args.get(2)).await?.sha().to_string()))
 }
 
 /// `SCRIPT EXISTS sha1 …`.
-pub async fn exists(cx: &Context, args: &Arguments) -> Answer {
+pub async fn exists(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let mut found = Vec::new();
     for sha in args.from(2) {
         found.push(Reply::Integer(sources::find(cx, sha).await?.is_some().into()));
@@ -71,23 +71,23 @@ pub async fn exists(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `SCRIPT FLUSH [ASYNC|SYNC]`, on all nodes.
-pub async fn flush(cx: &Context, args: &Arguments) -> Answer {
+pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     check_mode(args, "ERR SCRIPT FLUSH only support SYNC|ASYNC option")?;
     cx.flush(Databases::one(SCRIPTS_DB)).await?;
     Ok(Reply::Ok)
 }
 
 /// The one option of `SCRIPT FLUSH` and `FUNCTION FLUSH`.
-pub fn check_mode(args: &Arguments, refusal: &'static str) -> Result<(), CommandError> {
+pub fn check_mode(args: &Arguments, error: &'static str) -> Result<(), CommandError> {
     match (args.len(), args.get(2)) {
         (2, _) => Ok(()),
         (3, mode) if is(mode, "SYNC") || is(mode, "ASYNC") => Ok(()),
-        _ => Err(CommandError::text(refusal)),
+        _ => Err(CommandError::text(error)),
     }
 }
 
 /// `SCRIPT KILL`, `FUNCTION KILL`: ends all scripts that run, at whichever node. What they have written is gone with them.
-pub async fn kill(cx: &Context) -> Answer {
+pub async fn kill(cx: &CommandContext) -> CommandResult {
     if !ScriptRequest::KillAll.broadcast(cx).await.is_empty() {
         return Ok(Reply::Ok);
     }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_says_which_words_are_keys() {
+    fn numkeys_separates_keys_from_arguments() {
         assert_eq!(split("EVAL s 2 a b c"), Ok((2, 1)));
         assert_eq!(split("EVAL s 0"), Ok((0, 0)));
         assert_eq!(split("EVAL s x"), Err(CommandError::NOT_AN_INTEGER));

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use gyre_protocol::Reply;
 
-use crate::client::commands::{Answer, CommandError};
+use crate::client::commands::{CommandError, CommandResult};
 
 const DEBUG: CommandError = CommandError::text(
     "ERR DEBUG command not allowed. Gyre does not implement it, because it can crash, block or corrupt a server.",
@@ -23,7 +23,7 @@ fn time_reply(since_epoch: Duration) -> Reply {
 }
 
 /// `DEBUG …`: refused, whatever it asks for.
-pub fn debug() -> Answer {
+pub fn debug() -> CommandResult {
     Err(DEBUG)
 }
 

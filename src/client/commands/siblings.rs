@@ -2,17 +2,17 @@
 //!
 //! A context is what VC.GET gave out with the values, opaque to its client; an empty one has seen nothing.
 
-use gyre_cluster::modify::Modify;
-use gyre_cluster::modify::context::{BadContext, CausalContext};
+use gyre_cluster::rmw::Rmw;
+use gyre_cluster::rmw::context::{BadContext, CausalContext};
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, UnixMillis};
 
 use crate::client::commands::options;
-use crate::client::commands::value::modify;
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::value::rmw;
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
 /// `VC.GET key`: the context, then the values, newest first. The same in both protocols.
-pub async fn get(cx: &Context, args: &Arguments) -> Answer {
+pub async fn get(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(1);
     let record = cx.read(cx.db(), key).await?;
     if record.kind(cx.now()).is_some() {
@@ -23,16 +23,16 @@ pub async fn get(cx: &Context, args: &Arguments) -> Answer {
 }
 
 /// `VC.SET key context value [EX s|PX ms|EXAT s|PXAT ms]`.
-pub async fn set(cx: &Context, args: &Arguments) -> Answer {
+pub async fn set(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let context = context(cx, args)?;
     let expiry = options::parse_expiry_only(args.from(4), cx.now(), "vc.set")?;
-    modify(cx, args.get(1), Modify::SetSibling { context: &context, value: args.get(3), expiry }).await
+    rmw(cx, args.get(1), Rmw::SetSibling { context: &context, value: args.get(3), expiry }).await
 }
 
 /// `VC.DEL key context`: how many values it has deleted.
-pub async fn delete(cx: &Context, args: &Arguments) -> Answer {
+pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let context = context(cx, args)?;
-    modify(cx, args.get(1), Modify::DeleteSiblings { context: &context }).await
+    rmw(cx, args.get(1), Rmw::DeleteSiblings { context: &context }).await
 }
 
 fn values(record: &Record, now: UnixMillis) -> Vec<Reply> {
@@ -41,12 +41,12 @@ fn values(record: &Record, now: UnixMillis) -> Vec<Reply> {
 }
 
 /// The context of argument 2 for the key of argument 1, checked, in its binary form.
-fn context(cx: &Context, args: &Arguments) -> Result<Vec<u8>, CommandError> {
+fn context(cx: &CommandContext, args: &Arguments) -> Result<Vec<u8>, CommandError> {
     Ok(context_of(cx, args.get(2), KeyRef::new(cx.db(), args.get(1)))?)
 }
 
 /// The context of `token`, which was given out for `key`, in its binary form.
-pub fn context_of(cx: &Context, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>, BadContext> {
+pub fn context_of(cx: &CommandContext, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>, BadContext> {
     let context = CausalContext::of_token(token, cluster(cx), key)?;
     let mut bytes = Vec::new();
     context.encode(&mut bytes);
@@ -54,12 +54,12 @@ pub fn context_of(cx: &Context, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>
 }
 
 /// The id of the cluster, to which contexts are bound.
-pub fn cluster(cx: &Context) -> u128 {
+pub fn cluster(cx: &CommandContext) -> u128 {
     cx.node().topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id)
 }
 
 impl From<BadContext> for CommandError {
-    fn from(refusal: BadContext) -> Self {
-        CommandError::Text(refusal.to_string().into())
+    fn from(error: BadContext) -> Self {
+        CommandError::Text(error.to_string().into())
     }
 }

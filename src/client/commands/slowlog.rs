@@ -2,15 +2,15 @@
 
 use gyre_protocol::{Args, Reply, integer};
 
-use crate::client::commands::words::{number, too_many_options};
-use crate::client::commands::{Answer, CommandError};
+use crate::client::commands::args::{number, too_many_options};
+use crate::client::commands::{CommandError, CommandResult};
 use crate::client::slowlog::{SlowEntry, SlowLog};
 
 /// How many entries `SLOWLOG GET` answers when it is not told.
 const COUNT_DEFAULT: usize = 10;
 
 /// `SLOWLOG GET [count]`; -1 means all.
-pub fn get(log: &SlowLog, args: Args<'_>) -> Answer {
+pub fn get(log: &SlowLog, args: Args<'_>) -> CommandResult {
     if args.len() > 3 {
         return Err(too_many_options(args.arg(0), args.arg(1)));
     }
@@ -56,38 +56,38 @@ mod tests {
     fn log(entries: usize) -> SlowLog {
         let log = SlowLog::default();
         for _ in 0..entries {
-            let words = [&b"get"[..], b"k"];
-            log.record(128, 42, 1_700_000_000, words.into_iter(), ([127, 0, 0, 1], 5000).into(), b"app");
+            let args = [&b"get"[..], b"k"];
+            log.record(128, 42, 1_700_000_000, args.into_iter(), ([127, 0, 0, 1], 5000).into(), b"app");
         }
         log
     }
 
-    fn got(log: &SlowLog, line: &str) -> Answer {
+    fn run_get(log: &SlowLog, line: &str) -> CommandResult {
         get(log, line.split_whitespace().collect::<OwnedArgs>().args())
     }
 
-    fn length(answer: Answer) -> usize {
-        match answer {
+    fn length(result: CommandResult) -> usize {
+        match result {
             Ok(Reply::Array(entries)) => entries.len(),
             other => panic!("not an array: {other:?}"),
         }
     }
 
     #[test]
-    fn get_answers_ten_entries_unless_told() {
+    fn get_returns_ten_entries_by_default() {
         let log = log(12);
-        assert_eq!(length(got(&log, "SLOWLOG GET")), 10);
-        assert_eq!(length(got(&log, "SLOWLOG GET 3")), 3);
-        assert_eq!(length(got(&log, "SLOWLOG GET -1")), 12);
+        assert_eq!(length(run_get(&log, "SLOWLOG GET")), 10);
+        assert_eq!(length(run_get(&log, "SLOWLOG GET 3")), 3);
+        assert_eq!(length(run_get(&log, "SLOWLOG GET -1")), 12);
         for line in ["SLOWLOG GET -2", "SLOWLOG GET many"] {
-            let refused = CommandError::text("ERR count should be greater than or equal to -1");
-            assert_eq!(got(&log, line), Err(refused), "{line}");
+            let error = CommandError::text("ERR count should be greater than or equal to -1");
+            assert_eq!(run_get(&log, line), Err(error), "{line}");
         }
     }
 
     #[test]
     fn an_entry_has_the_six_fields_of_redis() {
-        let Ok(Reply::Array(entries)) = got(&log(1), "SLOWLOG GET") else { panic!("expected an array") };
+        let Ok(Reply::Array(entries)) = run_get(&log(1), "SLOWLOG GET") else { panic!("expected an array") };
         assert_eq!(
             entries,
             [Reply::Array(vec![

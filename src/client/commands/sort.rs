@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use gyre_collections::{Lookup, Sorting, Stored};
+use gyre_collections::{NewCollection, SortLookup, SortOptions};
 use gyre_protocol::Reply;
-use gyre_storage::{Kind, View};
+use gyre_storage::{ElementKind, ValueView};
 
-use crate::client::commands::elements::{draft, replace, reply};
+use crate::client::commands::args::{is, text_error};
+use crate::client::commands::elements::{read_collection, replace, reply};
 use crate::client::commands::records::Records;
-use crate::client::commands::words::{is, refusal};
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 use crate::client::table;
 
@@ -17,36 +17,37 @@ use crate::client::table;
 const LOOKUPS_AT_ONCE: usize = 512;
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
-pub async fn sort(cx: &Context, args: &Arguments) -> Answer {
-    let words: Vec<&[u8]> = args.from(2).collect();
-    let mut sorting = Sorting::parse(&words, is(args.get(0), "sort"))?;
+pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(2).collect();
+    let mut sorting = SortOptions::parse(&argv, is(args.get(0), "sort"))?;
     sorting.is_for_script = cx.is_scripted();
-    if let Some(option) = reading_option(&words)
+    if let Some(option) = reading_option(&argv)
         && let Some(user) = cx.restrictions()
         && !table::lookup(args.get(0)).is_some_and(|command| user.may_read_all(command, args.args()))
     {
         let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
-        return Err(refusal(text));
+        return Err(text_error(text));
     }
-    let source = draft(cx, args.get(1)).await?;
+    let source = read_collection(cx, args.get(1)).await?;
     let footprint = Footprint::default();
     footprint.add_values(cx, sorting.lookups_bytes(&source))?;
     let sorted = sorting.run(&source, &look_up(cx, sorting.lookups(&source), &footprint).await?)?;
     footprint.add_values(cx, sorted.get_bytes())?;
     let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
-    let Some(destination) = &sorting.store else { return Ok(reply(sorted.answer(looked_up))) };
+    let Some(destination) = &sorting.store else { return Ok(reply(sorted.into_reply(looked_up))) };
     let values = sorted.values(looked_up);
     // `replace` counts the values from here on.
     drop(footprint);
     let count = Reply::count(values.len());
     let elements = values.into_iter().map(|value| (Vec::new(), value.unwrap_or_default())).collect();
-    replace(cx, (cx.db(), destination), false, None, Stored { kind: Kind::List, elements }).await?;
+    replace(cx, (cx.db(), destination), false, None, NewCollection { kind: ElementKind::List, elements })
+        .await?;
     Ok(count)
 }
 
 /// The first option that has it look at other keys, wherever these are.
-fn reading_option(words: &[&[u8]]) -> Option<&'static str> {
-    let mut rest = words.iter();
+fn reading_option(args: &[&[u8]]) -> Option<&'static str> {
+    let mut rest = args.iter();
     while let Some(option) = rest.next() {
         match () {
             () if is(option, "GET") => return Some("GET"),
@@ -63,20 +64,20 @@ fn reading_option(words: &[&[u8]]) -> Option<&'static str> {
 
 /// The values of `lookups`, which are counted in `footprint`.
 async fn look_up(
-    cx: &Context,
-    lookups: Vec<Lookup>,
+    cx: &CommandContext,
+    lookups: Vec<SortLookup>,
     footprint: &Footprint,
 ) -> Result<Vec<Option<Vec<u8>>>, CommandError> {
     let mut values = Vec::with_capacity(lookups.len());
     for lookups in lookups.chunks(LOOKUPS_AT_ONCE) {
         let read_set = Footprint::default();
         let records = Records::read(cx, lookups.iter().map(|lookup| &lookup.key[..]), &read_set).await?;
-        for (Lookup { field, .. }, record) in lookups.iter().zip(records.iter()) {
+        for (SortLookup { field, .. }, record) in lookups.iter().zip(records.iter()) {
             let value = match field {
-                None => record.view(cx.now()).and_then(View::text).map(Cow::into_owned),
+                None => record.view(cx.now()).and_then(ValueView::text).map(Cow::into_owned),
                 Some(field) => {
-                    let fields = gyre_cluster::modify::draft(record, cx.now(), 0);
-                    fields.get(Kind::Hash, field).map(|field| field.value().to_vec())
+                    let fields = gyre_cluster::rmw::write_set(record, cx.now(), 0);
+                    fields.get(ElementKind::Hash, field).map(|field| field.value().to_vec())
                 }
             };
             footprint.add_value(cx, value.as_ref().map_or(0, Vec::len))?;

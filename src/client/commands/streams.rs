@@ -4,82 +4,85 @@
 
 use std::time::Duration;
 
-use gyre_collections::stream::{Reading, Start, check};
-use gyre_collections::{Draft, Refusal};
+use gyre_collections::stream::{ReadStart, StreamReadRequest, check_group_read};
+use gyre_collections::{CollectionError, KeyWriteSet};
 use gyre_protocol::Reply;
-use gyre_storage::Kind;
+use gyre_storage::ElementKind;
 
+use crate::client::commands::args::{text_error, too_many_options};
 use crate::client::commands::blocking;
-use crate::client::commands::elements::{drafted, read, write};
+use crate::client::commands::elements::{collection_of, read, write};
 use crate::client::commands::gather::gather;
 use crate::client::commands::records::Records;
-use crate::client::commands::words::{refusal, too_many_options};
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
 /// A command whose errors name its key: `XPENDING`, `XCLAIM`, `XAUTOCLAIM`.
-pub async fn named(cx: &Context, args: &Arguments) -> Answer {
+pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
-    let words: Vec<&[u8]> = args.from(1).collect();
+    let argv: Vec<&[u8]> = args.from(1).collect();
     if name.eq_ignore_ascii_case(b"xpending") {
-        read(cx, key, name, &words).await
+        read(cx, key, name, &argv).await
     } else {
-        write(cx, key, name, &words).await
+        write(cx, key, name, &argv).await
     }
 }
 
 /// `XGROUP subcommand key …` and `XINFO subcommand key …`.
-pub async fn subcommand(cx: &Context, args: &Arguments) -> Answer {
+pub async fn subcommand(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (container, name, key) = (args.get(0), args.get(1), args.get(2));
     let full = [container, b"|", name].concat();
-    let words: Vec<&[u8]> = args.from(2).collect();
-    let answer = if container.eq_ignore_ascii_case(b"xinfo") {
-        read(cx, key, &full, &words).await
+    let argv: Vec<&[u8]> = args.from(2).collect();
+    let result = if container.eq_ignore_ascii_case(b"xinfo") {
+        read(cx, key, &full, &argv).await
     } else {
-        write(cx, key, &full, &words).await
+        write(cx, key, &full, &argv).await
     };
-    let is_misused = |error: &CommandError| *error == CommandError::from(Refusal::OPTIONS);
-    answer.map_err(|error| if is_misused(&error) { too_many_options(container, name) } else { error })
+    let is_option_error =
+        |error: &CommandError| *error == CommandError::from(CollectionError::INVALID_OPTIONS);
+    result.map_err(|error| if is_option_error(&error) { too_many_options(container, name) } else { error })
 }
 
 /// `XREAD [COUNT count] [BLOCK milliseconds] STREAMS key … id …`.
-pub async fn xread(cx: &Context, args: &Arguments) -> Answer {
-    let words: Vec<&[u8]> = args.from(1).collect();
-    let reading = Reading::parse(&words, false)?;
+pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(1).collect();
+    let reading = StreamReadRequest::parse(&argv, false)?;
     // `$` is resolved only once, so that every retry of a blocked client reads after the same entry.
-    let starts = inspect(cx, &reading, |stream, _, start| Start::parse(stream, start)).await?;
+    let starts = inspect(cx, &reading, |stream, _, start| ReadStart::parse(stream, start)).await?;
     wait(cx, args, &reading, async || read_once(cx, &reading, &starts).await).await
 }
 
-/// The result of `look` for each stream of `reading`, given the stream, its key and its start ID.
+/// The result of `check_stream` for each stream of `reading`, given the stream, its key and its start ID.
 async fn inspect<T>(
-    cx: &Context,
-    reading: &Reading<'_>,
-    look: impl Fn(&Draft, &[u8], &[u8]) -> Result<T, Refusal>,
+    cx: &CommandContext,
+    reading: &StreamReadRequest<'_>,
+    check_stream: impl Fn(&KeyWriteSet, &[u8], &[u8]) -> Result<T, CollectionError>,
 ) -> Result<Vec<T>, CommandError> {
     let footprint = Footprint::default();
     let records = Records::read(cx, reading.streams.iter().map(|(key, _)| *key), &footprint).await?;
     let streams = records.iter().zip(&reading.streams);
-    streams.map(|(record, (key, start))| Ok(look(&drafted(record, cx.now()), key, start)?)).collect()
+    streams
+        .map(|(record, (key, start))| Ok(check_stream(&collection_of(record, cx.now()), key, start)?))
+        .collect()
 }
 
 /// Tries until `attempt` gives something, if the command has `BLOCK`.
 async fn wait(
-    cx: &Context,
+    cx: &CommandContext,
     args: &Arguments,
-    reading: &Reading<'_>,
+    reading: &StreamReadRequest<'_>,
     attempt: impl AsyncFn() -> Result<Option<Reply>, CommandError>,
-) -> Answer {
+) -> CommandResult {
     if cx.is_scripted() && reading.block_ms.is_some() {
         let name = if reading.group.is_some() { "xreadgroup" } else { "xread" };
-        return Err(refusal(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
+        return Err(text_error(format!("ERR {name} command is not allowed with BLOCK option from scripts")));
     }
     let read = match reading.block_ms {
         None => attempt().await?,
         Some(ms) => {
             let keys: Vec<&[u8]> = reading.streams.iter().map(|(key, _)| *key).collect();
             let timeout = Some(Duration::from_millis(ms)).filter(|timeout| !timeout.is_zero());
-            blocking::wait(cx, args, &keys, Kind::Stream, timeout, attempt).await?
+            blocking::wait(cx, args, &keys, ElementKind::Stream, timeout, attempt).await?
         }
     };
     Ok(read.unwrap_or(Reply::NullArray))
@@ -87,9 +90,9 @@ async fn wait(
 
 /// What there is now behind `starts`; `None` if there is nothing.
 async fn read_once(
-    cx: &Context,
-    reading: &Reading<'_>,
-    starts: &[Start],
+    cx: &CommandContext,
+    reading: &StreamReadRequest<'_>,
+    starts: &[ReadStart],
 ) -> Result<Option<Reply>, CommandError> {
     let count = reading.count.to_string().into_bytes();
     let (streams, footprint) = (reading.streams.iter().zip(starts), Footprint::default());
@@ -102,26 +105,29 @@ async fn read_once(
 }
 
 /// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key … id …`.
-pub async fn xreadgroup(cx: &Context, args: &Arguments) -> Answer {
-    let words: Vec<&[u8]> = args.from(1).collect();
-    let reading = Reading::parse(&words, true)?;
+pub async fn xreadgroup(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let argv: Vec<&[u8]> = args.from(1).collect();
+    let reading = StreamReadRequest::parse(&argv, true)?;
     let (group, _) = reading.group.ok_or(CommandError::SYNTAX)?;
     if reading.streams.len() > 1 {
         // Nothing is delivered if one of them is refused.
-        inspect(cx, &reading, |stream, key, start| check(stream, key, group, start)).await?;
+        inspect(cx, &reading, |stream, key, start| check_group_read(stream, key, group, start)).await?;
     }
     wait(cx, args, &reading, async || deliver_once(cx, &reading).await).await
 }
 
 /// What there is now for a consumer of a group; `None` if there is nothing.
-async fn deliver_once(cx: &Context, reading: &Reading<'_>) -> Result<Option<Reply>, CommandError> {
+async fn deliver_once(
+    cx: &CommandContext,
+    reading: &StreamReadRequest<'_>,
+) -> Result<Option<Reply>, CommandError> {
     let (group, consumer) = reading.group.ok_or(CommandError::SYNTAX)?;
     let count = reading.count.to_string().into_bytes();
-    let acknowledged: &[u8] = if reading.is_acknowledged { b"noack" } else { b"ack" };
+    let acknowledged: &[u8] = if reading.is_noack { b"noack" } else { b"ack" };
     let (mut found, footprint) = (Vec::new(), Footprint::default());
     for (key, start) in &reading.streams {
-        let words = [key, group, consumer, &count, acknowledged, start];
-        let entries = write(cx, key, b"xreadgroup", &words).await?;
+        let args = [key, group, consumer, &count, acknowledged, start];
+        let entries = write(cx, key, b"xreadgroup", &args).await?;
         // New entries are delivered only once, so they cannot be repeated and must not be dropped.
         if *start != b">" {
             footprint.add_value(cx, entries.memory_bytes())?;

@@ -21,7 +21,7 @@ impl Match {
 
 /// What two strings have in common.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Common {
+pub struct CommonSubsequence {
     pub bytes: Vec<u8>,
     /// The runs it consists of, from the last to the first.
     pub matches: Vec<Match>,
@@ -38,9 +38,9 @@ pub fn is_too_large(first: &[u8], second: &[u8], bytes_max: u64) -> bool {
 }
 
 /// The longest common subsequence of two strings for which [`is_too_large`] does not hold.
-pub fn longest_common(first: &[u8], second: &[u8]) -> Common {
+pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
     let table = Table::new(first, second);
-    let mut common = Common::default();
+    let mut common = CommonSubsequence::default();
     let mut run: Option<Match> = None;
     let (mut i, mut j) = (first.len(), second.len());
     while let (Some(above), Some(left)) = (i.checked_sub(1), j.checked_sub(1)) {
@@ -102,7 +102,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_example_of_the_manual_is_answered_as_there() {
+    fn the_example_from_the_redis_manual_gives_the_same_result() {
         let common = longest_common(b"ohmytext", b"mynewtext");
         assert_eq!(common.bytes, b"mytext");
         assert_eq!(
@@ -115,13 +115,13 @@ mod tests {
     #[test]
     fn nothing_in_common_is_empty() {
         for (first, second) in [("", ""), ("", "a"), ("abc", ""), ("abc", "xyz")] {
-            assert_eq!(longest_common(first.as_bytes(), second.as_bytes()), Common::default());
+            assert_eq!(longest_common(first.as_bytes(), second.as_bytes()), CommonSubsequence::default());
         }
         assert_eq!(longest_common(b"same", b"same").matches, [Match { first: (0, 3), second: (0, 3) }]);
     }
 
     #[test]
-    fn large_tables_are_refused() {
+    fn large_tables_are_rejected() {
         let (large, small) = (vec![0; 20_000], vec![0; 100]);
         assert!(is_too_large(&large, &large, 512 << 20));
         assert!(!is_too_large(&large, &small, 512 << 20));

@@ -7,11 +7,11 @@ use gyre_protocol::{OwnedArgs, Reply, Writer};
 use gyre_storage::{Store, UnixMillis};
 
 use crate::client::commands::fixtures::{connect, settings};
-use crate::client::commands::{Immediate, info};
+use crate::client::commands::{ImmediateContext, info};
 use crate::client::registry::ClientEntry;
 use crate::client::settings::SessionSettings;
-use crate::client::shared::Shared;
-use crate::client::table::{self, Run, resolve};
+use crate::client::shared::SharedState;
+use crate::client::table::{self, Handler, resolve};
 use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
@@ -19,7 +19,7 @@ use crate::worker::node::Node;
 /// A node without cluster and one connection to it, from 10.0.0.1:5000 to 10.0.0.2:6379.
 struct Client {
     node: Node,
-    shared: Shared,
+    shared: SharedState,
     entry: Arc<ClientEntry>,
     settings: SessionSettings,
 }
@@ -29,7 +29,7 @@ impl Client {
         let config = Config { workers: 1, ..Config::default() };
         let node = Node::new(config, Store::in_memory(), vec![mailbox().0]).unwrap();
         let settings = settings();
-        let shared = Shared::new(1, usize::MAX);
+        let shared = SharedState::new(1, usize::MAX);
         shared.users.install(gyre_storage::Record::ABSENT);
         let entry = connect(&shared.clients, settings.clone(), 5000);
         Client { node, shared, entry, settings }
@@ -40,14 +40,14 @@ impl Client {
         let args: OwnedArgs = line.split_whitespace().collect();
         let command = match resolve(args.args()) {
             Ok(command) => command,
-            Err(refusal) => return refusal,
+            Err(error) => return error,
         };
-        let Run::AtOnce(run) = command.run else { panic!("{line}") };
-        self.at_once(|cx| run(cx, args.args()).unwrap_or_else(Reply::from))
+        let Handler::Immediate(run) = command.handler else { panic!("{line}") };
+        self.run_immediately(|cx| run(cx, args.args()).unwrap_or_else(Reply::from))
     }
 
-    fn at_once(&mut self, work: impl FnOnce(&mut Immediate<'_>) -> Reply) -> Reply {
-        work(&mut Immediate {
+    fn run_immediately(&mut self, work: impl FnOnce(&mut ImmediateContext<'_>) -> Reply) -> Reply {
+        work(&mut ImmediateContext {
             settings: &mut self.settings,
             node: &self.node,
             shared: &self.shared,
@@ -65,9 +65,9 @@ impl Client {
 
     /// What `INFO` shows of a node without keys.
     fn info(&mut self, sections: &str) -> String {
-        let chosen =
-            info::sections::chosen(&sections.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
-        match self.at_once(|cx| info::text_of(cx, &chosen, &[])) {
+        let selected =
+            info::sections::selected(&sections.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
+        match self.run_immediately(|cx| info::text_of(cx, &selected, &[])) {
             Reply::Verbatim { text, .. } => String::from_utf8(text).unwrap(),
             other => panic!("not a text: {other:?}"),
         }
@@ -115,7 +115,7 @@ fn replies_are_byte_for_byte_those_of_redis() {
 }
 
 #[test]
-fn errors_are_in_the_words_of_redis() {
+fn error_messages_match_redis() {
     let mut client = Client::new();
     for (line, text) in [
         ("PING a b", "ERR wrong number of arguments for 'ping' command"),
@@ -140,7 +140,7 @@ fn errors_are_in_the_words_of_redis() {
 }
 
 #[test]
-fn a_node_without_cluster_shows_itself_where_the_client_dialled_it() {
+fn a_node_without_a_cluster_advertises_the_address_that_the_client_dialed() {
     let mut client = Client::new();
     let id = client.text("CLUSTER MYID");
     assert_eq!(
@@ -154,7 +154,7 @@ fn a_node_without_cluster_shows_itself_where_the_client_dialled_it() {
 }
 
 #[test]
-fn info_has_what_drivers_read() {
+fn info_has_the_fields_that_drivers_read() {
     let mut client = Client::new();
     let info = client.info("");
     for field in [
@@ -193,10 +193,10 @@ fn client_list_shows_the_callers_own_settings_as_they_are_now() {
 }
 
 #[test]
-fn every_command_that_answers_at_once_does_so_in_its_shortest_form() {
-    for command in table::all().iter().filter(|command| matches!(command.run, Run::AtOnce(_))) {
-        let words = command.arity.unsigned_abs() - command.name.split('|').count();
-        let line = format!("{} {}", command.name.replace('|', " "), "x ".repeat(words));
+fn every_immediate_command_handles_its_minimum_arity() {
+    for command in table::all().iter().filter(|command| matches!(command.handler, Handler::Immediate(_))) {
+        let argument_count = command.arity.unsigned_abs() - command.name.split('|').count();
+        let line = format!("{} {}", command.name.replace('|', " "), "x ".repeat(argument_count));
         if let Reply::Error(text) = Client::new().send(&line) {
             let code = text.split(' ').next().unwrap_or_default();
             assert!(!code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase()), "{line}: {text}");

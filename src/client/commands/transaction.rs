@@ -5,25 +5,25 @@ use std::rc::Rc;
 
 use gyre_protocol::Reply;
 
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, Arguments, CommandError, Context, acl};
-use crate::client::jobs::{Job, Queue, Watched};
-use crate::client::settings::{Multi, SessionSettings};
+use crate::client::commands::args::is;
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult, acl};
+use crate::client::settings::{MultiState, SessionSettings};
+use crate::client::transaction_request::{MultiQueue, TransactionRequest, WatchedKey};
 
 const ABORTED: CommandError =
     CommandError::text("EXECABORT Transaction discarded because of previous errors.");
 
 /// `MULTI`: what follows is queued.
-pub fn multi(settings: &mut SessionSettings) -> Answer {
+pub fn multi(settings: &mut SessionSettings) -> CommandResult {
     if settings.multi.is_some() {
         return Err(CommandError::text("ERR MULTI calls can not be nested"));
     }
-    settings.multi = Some(Multi::default());
+    settings.multi = Some(MultiState::default());
     Ok(Reply::Ok)
 }
 
 /// `DISCARD`: forgets what was queued, and watches nothing.
-pub fn discard(settings: &mut SessionSettings) -> Answer {
+pub fn discard(settings: &mut SessionSettings) -> CommandResult {
     settings.multi.take().ok_or(CommandError::text("ERR DISCARD without MULTI"))?;
     settings.watched = 0;
     Ok(Reply::Ok)
@@ -36,7 +36,7 @@ pub fn unwatch(settings: &mut SessionSettings) -> Reply {
 }
 
 /// `WATCH key …`.
-pub async fn watch(cx: &Context, args: &Arguments) -> Answer {
+pub async fn watch(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
     if connection.session.borrow().settings.multi.is_some() {
         return Err(CommandError::text("ERR WATCH inside MULTI is not allowed"));
@@ -46,35 +46,43 @@ pub async fn watch(cx: &Context, args: &Arguments) -> Answer {
         new.remove(&watched.key[..]);
     }
     for key in args.from(1).filter(|key| new.remove(key)) {
-        let record = cx.read_whole(cx.db(), key).await?;
+        let record = cx.read_for_digest(cx.db(), key).await?;
         let session = &mut *connection.session.borrow_mut();
-        session.queue.watched.push(Watched::new(cx.db(), key, &record, cx.now()));
+        session.queue.watched.push(WatchedKey::new(cx.db(), key, &record, cx.now()));
         session.settings.watched = session.queue.watched.len();
     }
     Ok(Reply::Ok)
 }
 
 /// `EXEC`.
-pub async fn exec(cx: &Context) -> Answer {
+pub async fn exec(cx: &CommandContext) -> CommandResult {
     let Some(connection) = cx.connection() else { return Ok(Reply::Null) };
     let (executing, resp) = {
         let session = &mut *connection.session.borrow_mut();
         if session.executing.is_some() {
             session.settings.watched = 0;
-            session.entry.note_settings(&session.settings);
+            session.entry.publish_settings(&session.settings);
         }
         (session.executing.take(), session.settings.resp)
     };
     match executing {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
-        Some((Multi { is_aborted: true, .. }, _)) => Err(ABORTED),
-        Some((_, Queue { commands, watched })) => {
+        Some((MultiState { is_aborted: true, .. }, _)) => Err(ABORTED),
+        Some((_, MultiQueue { commands, watched })) => {
             // `CLIENT TRACKING` and `CLIENT CACHING` hold for what is queued behind them.
-            let cx =
-                if commands.iter().any(|command| is(command.get(0), "client")) { &cx.keeping() } else { cx };
+            let cx = if commands.iter().any(|command| is(command.get(0), "client")) {
+                &cx.with_caching()
+            } else {
+                cx
+            };
             let cx = if commands.iter().any(acl::changes_users) { &acl::with_majority(cx) } else { cx };
-            let job = Job { is_exec: true, watched, commands, ..Job::of(cx, resp, Arguments::default()) };
-            Ok(Rc::new(job).submit(cx).await)
+            let txn = TransactionRequest {
+                is_exec: true,
+                watched,
+                commands,
+                ..TransactionRequest::of(cx, resp, Arguments::default())
+            };
+            Ok(Rc::new(txn).submit(cx).await)
         }
     }
 }

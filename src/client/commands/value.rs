@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use gyre_cluster::modify::{Modify, ModifyReply};
+use gyre_cluster::rmw::{Rmw, RmwReply};
 use gyre_protocol::Reply;
-use gyre_storage::{Elements, Kind, Record, Text, UnixMillis, View};
+use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, ValueView};
 
-use crate::client::commands::{Answer, CommandError, Context, elements};
+use crate::client::commands::{CommandContext, CommandError, CommandResult, elements};
 
 /// The string at the key at `now`, a counter as decimal text; `None` if there is none. It is an error if there is a collection.
 pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]>>, CommandError> {
@@ -15,7 +15,7 @@ pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]
 
 /// The length of the string at the key at `now`; 0 if there is none. Does not assemble a string from its chunks.
 pub fn string_len(record: &Record, now: UnixMillis) -> usize {
-    let assembled = || record.view(now).and_then(View::text).map_or(0, |text| text.len());
+    let assembled = || record.view(now).and_then(ValueView::text).map_or(0, |text| text.len());
     record.text(now).map_or_else(assembled, |text| text.len())
 }
 
@@ -23,63 +23,63 @@ pub fn string_len(record: &Record, now: UnixMillis) -> usize {
 pub fn size_of(record: &Record, now: UnixMillis) -> usize {
     match record.view(now) {
         None => 0,
-        Some(View::Bytes(bytes)) => bytes.len(),
-        Some(View::Integer(number)) => number.to_string().len(),
-        Some(View::Elements(_)) => record.elements().map_or(0, Elements::bytes),
+        Some(ValueView::Bytes(bytes)) => bytes.len(),
+        Some(ValueView::Integer(number)) => number.to_string().len(),
+        Some(ValueView::Elements(_)) => record.elements().map_or(0, Elements::bytes),
     }
 }
 
 /// What TYPE calls a collection of this kind, or a string.
-pub fn type_name(kind: Option<Kind>) -> &'static str {
+pub fn type_name(kind: Option<ElementKind>) -> &'static str {
     match kind {
-        Some(Kind::Hash) => "hash",
-        Some(Kind::Set) => "set",
-        Some(Kind::SortedSet) => "zset",
-        Some(Kind::List) => "list",
-        Some(Kind::Stream | Kind::Entry) => "stream",
-        Some(Kind::Head | Kind::Chunk | Kind::Sketch) | None => "string",
+        Some(ElementKind::Hash) => "hash",
+        Some(ElementKind::Set) => "set",
+        Some(ElementKind::SortedSet) => "zset",
+        Some(ElementKind::List) => "list",
+        Some(ElementKind::Stream | ElementKind::StreamEntry) => "stream",
+        Some(ElementKind::Metadata | ElementKind::Chunk | ElementKind::Sketch) | None => "string",
     }
 }
 
 /// A string or null.
-pub fn value_reply(record: &Record, now: UnixMillis) -> Answer {
+pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
     Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::Bulk(value.into_owned())))
 }
 
-pub async fn exists(cx: &Context, key: &[u8]) -> Result<bool, CommandError> {
+pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandError> {
     let record = cx.read_versions(cx.db(), key).await?;
     Ok(record.is_live(cx.now()))
 }
 
-/// What `look` makes of the string at the key in the connection's database, of which it may need only a part.
+/// What `inspect` makes of the string at the key in the connection's database, of which it may need only a part.
 pub async fn with_text<R>(
-    cx: &Context,
+    cx: &CommandContext,
     key: &[u8],
-    look: impl FnOnce(Option<Text<'_>>) -> R,
+    inspect: impl FnOnce(Option<ChunkedString<'_>>) -> R,
 ) -> Result<R, CommandError> {
     let (record, now) = (cx.read(cx.db(), key).await?, cx.now());
     match record.text(now) {
-        Some(text) => Ok(look(Some(text))),
-        None => Ok(look(string_of(&record, now)?.as_deref().map(Text::from))),
+        Some(text) => Ok(inspect(Some(text))),
+        None => Ok(inspect(string_of(&record, now)?.as_deref().map(ChunkedString::from))),
     }
 }
 
 /// Runs a read-modify-write of `key` and answers with what it replies.
-pub async fn modify(cx: &Context, key: &[u8], modify: Modify<'_>) -> Answer {
-    Ok(match cx.modify(cx.db(), key, &modify).await? {
-        ModifyReply::Done => Reply::Ok,
-        ModifyReply::Nil => Reply::Null,
-        ModifyReply::Integer(number) => Reply::Integer(number),
-        ModifyReply::Bytes(bytes) => Reply::Bulk(bytes),
-        answers @ ModifyReply::Answers(_) => elements::reply(elements::answer(answers)?),
+pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult {
+    Ok(match cx.rmw(cx.db(), key, &rmw).await? {
+        RmwReply::Done => Reply::Ok,
+        RmwReply::Nil => Reply::Null,
+        RmwReply::Integer(number) => Reply::Integer(number),
+        RmwReply::Bytes(bytes) => Reply::Bulk(bytes),
+        results @ RmwReply::Replies(_) => elements::reply(elements::single_result(results)?),
     })
 }
 
 /// Runs a read-modify-write of `key` that answers how many keys it changed.
-pub async fn modify_count(cx: &Context, key: &[u8], modify: Modify<'_>) -> Result<i64, CommandError> {
-    Ok(match cx.modify(cx.db(), key, &modify).await? {
-        ModifyReply::Integer(number) => number,
-        ModifyReply::Nil => 0,
+pub async fn rmw_count(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> Result<i64, CommandError> {
+    Ok(match cx.rmw(cx.db(), key, &rmw).await? {
+        RmwReply::Integer(number) => number,
+        RmwReply::Nil => 0,
         _ => 1,
     })
 }

@@ -8,9 +8,9 @@ use gyre_protocol::{Reply, integer};
 use gyre_storage::FsyncPolicy;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::connection::Connection;
-use crate::client::errands;
+use crate::client::rpc;
 
 /// The first and the longest pause between two queries of a ledger. Each pause is twice as long as the one before.
 const POLL_MIN: Duration = Duration::from_millis(1);
@@ -20,17 +20,17 @@ const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
 
 /// `WAIT replicas milliseconds`: waits until so many replicas have every write of this connection, and answers how
 /// many have. The node itself counts where it is a replica; Redis leaves its primary out.
-pub async fn wait(cx: &Context, args: &Arguments) -> Answer {
+pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
-    let within = timeout(args.get(2))?;
-    let acked = acknowledged(cx, usize::try_from(wanted).unwrap_or(0), within).await;
+    let time_limit = timeout(args.get(2))?;
+    let acked = acknowledged(cx, usize::try_from(wanted).unwrap_or(0), time_limit).await;
     Ok(Reply::count(acked))
 }
 
 /// `WAITAOF local replicas milliseconds`: whether this node has synced its log, and how many other replicas have
 /// synced this connection's writes. Only under `appendfsync always` is an acknowledgement known to be on the other
 /// node's disk; otherwise none is counted.
-pub async fn waitaof(cx: &Context, args: &Arguments) -> Answer {
+pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let local = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     if !(0..=1).contains(&local) {
         return Err(CommandError::text("ERR value is out of range, value must between 0 and 1"));
@@ -38,9 +38,9 @@ pub async fn waitaof(cx: &Context, args: &Arguments) -> Answer {
     let wanted = integer(args.get(2))
         .and_then(|replicas| usize::try_from(replicas).ok())
         .ok_or(CommandError::text("ERR value is out of range, must be positive"))?;
-    let within = timeout(args.get(3))?;
+    let time_limit = timeout(args.get(3))?;
     let replicas = match cx.node().config.load().appendfsync {
-        FsyncPolicy::Always => acknowledged(cx, wanted.saturating_add(1), within).await.saturating_sub(1),
+        FsyncPolicy::Always => acknowledged(cx, wanted.saturating_add(1), time_limit).await.saturating_sub(1),
         FsyncPolicy::EverySecond | FsyncPolicy::No => 0,
     };
     let synced = local == 1 && cx.sync().await;
@@ -55,13 +55,14 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
 }
 
 /// How many replicas have acknowledged the least replicated write of this connection. Returns when that count reaches `wanted`, or after
-/// `within`, but at the latest when no acknowledgement can arrive any more. If the connection has not written, all live replicas count.
-async fn acknowledged(cx: &Context, wanted: usize, within: Option<Duration>) -> usize {
+/// `time_limit`, but at the latest when no acknowledgement can arrive any more. If the connection has not written, all live replicas count.
+async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
     // A transaction's own writes are not replicated yet, and a script that runs on another node cannot see its connection's receipts.
-    let has_uncommitted = cx.transaction().is_some_and(|own| own.draft.borrow().written().next().is_some());
+    let has_uncommitted =
+        cx.transaction().is_some_and(|own| own.write_set.borrow().written().next().is_some());
     let Some(own) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
-    let answers_end = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
-    let deadline = Instant::now() + within.unwrap_or(answers_end).min(answers_end);
+    let ack_timeout = Duration::from_millis(cx.node().config.load().request_timeout_ms.saturating_mul(2));
+    let deadline = Instant::now() + time_limit.unwrap_or(ack_timeout).min(ack_timeout);
     let count = || own.session.borrow().acknowledgements.count().unwrap_or_else(|| live_replicas(cx));
     let _blocked = (count() < wanted).then(|| cx.shared().block());
     let ledgers = own.session.borrow().acknowledgements.ledgers();
@@ -72,15 +73,15 @@ async fn acknowledged(cx: &Context, wanted: usize, within: Option<Duration>) -> 
     count()
 }
 
-/// Refreshes the receipts that `own` has from `ledger`, until they count `wanted` replicas or are final. Each ledger is polled separately,
+/// Refreshes the receipts that `connection` has from `ledger`, until they count `wanted` replicas or are final. Each ledger is polled separately,
 /// so that an unresponsive node does not delay the others.
-async fn poll(cx: &Context, own: &Connection, ledger: LedgerId, wanted: usize) {
-    let pending = || own.session.borrow().acknowledgements.of_ledger(ledger);
+async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
+    let pending = || connection.session.borrow().acknowledgements.of_ledger(ledger);
     let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);
     let refresh = async || {
         let receipts = pending();
-        if let Some(refreshed) = errands::refresh_receipts(cx.worker(), ledger, &receipts).await {
-            own.session.borrow_mut().acknowledgements.replace(&receipts, &refreshed);
+        if let Some(refreshed) = rpc::refresh_receipts(cx.worker(), ledger, &receipts).await {
+            connection.session.borrow_mut().acknowledgements.replace(&receipts, &refreshed);
         }
     };
     if is_enough() {
@@ -99,7 +100,7 @@ async fn poll(cx: &Context, own: &Connection, ledger: LedgerId, wanted: usize) {
 }
 
 /// How many replicas a key has now, at most.
-fn live_replicas(cx: &Context) -> usize {
+fn live_replicas(cx: &CommandContext) -> usize {
     let ring = cx.node().ring();
     let live = ring.members().iter().filter(|id| cx.node().peers.is_up(**id)).count();
     live.min(ring.replicas_per_slot())

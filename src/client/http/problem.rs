@@ -1,13 +1,13 @@
 //! What goes wrong, as `application/problem+json` (RFC 9457).
 
 use bytes::Bytes;
-use gyre_cluster::modify::ModifyError;
 use gyre_cluster::outcome::Failure;
+use gyre_cluster::rmw::RmwError;
 use http_body_util::Full;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 
-use super::Answer;
+use super::HttpResponse;
 use crate::client::commands::CommandError;
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl Problem {
     }
 
     /// The request makes no sense.
-    pub fn bad(detail: impl Into<String>) -> Problem {
+    pub fn bad_request(detail: impl Into<String>) -> Problem {
         Problem::new(StatusCode::BAD_REQUEST, detail)
     }
 
@@ -51,47 +51,49 @@ impl Problem {
         Problem::unavailable("this node is shutting down; the request was not executed")
     }
 
-    pub fn forming(awaited: &str) -> Problem {
-        Problem::unavailable(format!("the cluster has not formed yet: {awaited}"))
+    pub fn bootstrapping(waiting_for: &str) -> Problem {
+        Problem::unavailable(format!("the cluster has not formed yet: {waiting_for}"))
     }
 
-    pub fn into_answer(self) -> Answer {
+    pub fn into_response(self) -> HttpResponse {
         let body = serde_json::json!({
             "type": "about:blank",
             "title": self.status.canonical_reason().unwrap_or_default(),
             "status": self.status.as_u16(),
             "detail": self.detail,
         });
-        let mut answer = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
-        *answer.status_mut() = self.status;
-        let headers = answer.headers_mut();
+        let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         if let Some((name, value)) = self.header {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        answer
+        response
     }
 }
 
 impl From<CommandError> for Problem {
     fn from(error: CommandError) -> Problem {
         match error {
-            CommandError::Text(text) => Problem::bad(text),
+            CommandError::Text(text) => Problem::bad_request(text),
             CommandError::Cluster(failure) => {
                 let detail = failure.to_string();
                 match failure {
                     Failure::Timeout { .. } => Problem::new(
                         StatusCode::GATEWAY_TIMEOUT,
-                        format!("{detail}: too few replicas responded in time; a write may have been applied"),
+                        format!(
+                            "{detail}: too few replicas responded in time; a write may have been applied"
+                        ),
                     ),
                     Failure::DiskFull { .. } => Problem::new(StatusCode::INSUFFICIENT_STORAGE, detail),
                     _ => Problem::unavailable(format!("{detail}: the request was not executed")),
                 }
             }
-            CommandError::Modify(error @ (ModifyError::TooLong | ModifyError::SiblingTooLong)) => {
+            CommandError::Rmw(error @ (RmwError::TooLong | RmwError::SiblingTooLong)) => {
                 Problem::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string())
             }
-            CommandError::Modify(error) => Problem::bad(error.to_string()),
+            CommandError::Rmw(error) => Problem::bad_request(error.to_string()),
         }
     }
 }

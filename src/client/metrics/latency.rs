@@ -14,22 +14,22 @@ pub struct Spike {
     /// When, in Unix seconds.
     pub unix_seconds: u64,
     /// How long, in milliseconds.
-    pub millis: u64,
+    pub duration_ms: u64,
 }
 
 /// What is known of one kind of event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Event {
+pub struct LatencyEvent {
     /// Its spikes, the oldest first.
     pub spikes: VecDeque<Spike>,
     /// The worst since the last reset, in milliseconds.
-    pub worst_millis: u64,
+    pub max_ms: u64,
 }
 
 /// The spikes of a node. Locked only for an event at or above `latency-monitor-threshold`.
 #[derive(Debug, Default)]
 pub struct LatencyMonitor {
-    events: Mutex<BTreeMap<&'static str, Event>>,
+    events: Mutex<BTreeMap<&'static str, LatencyEvent>>,
 }
 
 impl LatencyMonitor {
@@ -37,18 +37,18 @@ impl LatencyMonitor {
     #[inline]
     pub fn record(&self, threshold_ms: u64, event: &'static str, micros: u64, unix_seconds: u64) {
         if threshold_ms > 0 && micros >= threshold_ms.saturating_mul(1000) {
-            self.add(event, Spike { unix_seconds, millis: micros / 1000 });
+            self.add(event, Spike { unix_seconds, duration_ms: micros / 1000 });
         }
     }
 
     fn add(&self, name: &'static str, spike: Spike) {
         let mut events = self.events.lock();
         let event = events.entry(name).or_default();
-        event.worst_millis = event.worst_millis.max(spike.millis);
+        event.max_ms = event.max_ms.max(spike.duration_ms);
         match event.spikes.back_mut() {
             // One a second: the worst.
             Some(last) if last.unix_seconds == spike.unix_seconds => {
-                last.millis = last.millis.max(spike.millis);
+                last.duration_ms = last.duration_ms.max(spike.duration_ms);
             }
             _ => event.spikes.push_back(spike),
         }
@@ -60,8 +60,8 @@ impl LatencyMonitor {
     /// All events with their latest spike and the worst, by name: LATENCY LATEST.
     pub fn latest(&self) -> Vec<(&'static str, Spike, u64)> {
         let events = self.events.lock();
-        let latest = |(name, event): (&&'static str, &Event)| {
-            event.spikes.back().map(|spike| (*name, *spike, event.worst_millis))
+        let latest = |(name, event): (&&'static str, &LatencyEvent)| {
+            event.spikes.back().map(|spike| (*name, *spike, event.max_ms))
         };
         events.iter().filter_map(latest).collect()
     }
@@ -95,10 +95,10 @@ impl LatencyMonitor {
         }
         let mut report = format!("Events of {threshold_ms} ms or more, by type:\n\n");
         for (name, event) in events.iter() {
-            let total: u64 = event.spikes.iter().map(|spike| spike.millis).sum();
+            let total: u64 = event.spikes.iter().map(|spike| spike.duration_ms).sum();
             let count = event.spikes.len() as u64;
             let mean = total.checked_div(count).unwrap_or(0);
-            report += &format!("{name}: {count} spikes, mean {mean} ms, worst {} ms.\n", event.worst_millis);
+            report += &format!("{name}: {count} spikes, mean {mean} ms, worst {} ms.\n", event.max_ms);
         }
         report += "\nCheck SLOWLOG GET for slow commands, the disk for slow commits, and GYRE STATUS for slow \
                    replicas.\n";
@@ -111,22 +111,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_events_at_the_threshold_enter() {
+    fn only_events_that_reach_the_threshold_are_recorded() {
         let monitor = LatencyMonitor::default();
         monitor.record(0, "command", 9_000_000, 1);
         monitor.record(10, "command", 9_999, 1);
         assert!(monitor.latest().is_empty());
         monitor.record(10, "command", 10_000, 1);
-        assert_eq!(monitor.latest(), [("command", Spike { unix_seconds: 1, millis: 10 }, 10)]);
+        assert_eq!(monitor.latest(), [("command", Spike { unix_seconds: 1, duration_ms: 10 }, 10)]);
     }
 
     #[test]
-    fn a_second_has_one_spike_the_worst() {
+    fn only_the_worst_spike_of_each_second_is_recorded() {
         let monitor = LatencyMonitor::default();
-        for (second, millis) in [(1, 5), (1, 9), (1, 7), (2, 3)] {
-            monitor.record(1, "command", millis * 1000, second);
+        for (second, duration_ms) in [(1, 5), (1, 9), (1, 7), (2, 3)] {
+            monitor.record(1, "command", duration_ms * 1000, second);
         }
-        let expected = [Spike { unix_seconds: 1, millis: 9 }, Spike { unix_seconds: 2, millis: 3 }];
+        let expected = [Spike { unix_seconds: 1, duration_ms: 9 }, Spike { unix_seconds: 2, duration_ms: 3 }];
         assert_eq!(monitor.history(b"command"), expected);
         assert_eq!(monitor.latest()[0].2, 9, "the all-time maximum is retained");
         assert!(monitor.history(b"fork").is_empty());
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_forgets_the_events_named_or_all() {
+    fn reset_clears_the_named_events_or_all() {
         let monitor = LatencyMonitor::default();
         monitor.record(1, "commit", 2000, 1);
         monitor.record(1, "command", 2000, 1);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_doctor_names_the_worst() {
+    fn latency_doctor_reports_the_worst_spike() {
         let monitor = LatencyMonitor::default();
         assert!(monitor.doctor(0).contains("off"));
         assert!(monitor.doctor(5).contains("No event"));

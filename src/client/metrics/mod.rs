@@ -13,17 +13,17 @@ use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use gyre_cluster::control::Status;
+use gyre_cluster::control::ControlStatus;
 use parking_lot::Mutex;
 
 use crate::client::table::{self, Command};
 
-pub use durations::Durations;
-use durations::Recorder;
+pub use durations::DurationHistogram;
+use durations::DurationRecorder;
 use latency::LatencyMonitor;
 
 /// Maximum number of distinct error codes in INFO, as in Redis. Further codes are not counted.
-const ERROR_KINDS_MAX: usize = 128;
+const ERROR_CODES_MAX: usize = 128;
 /// A longer error code, which only a script can produce, is truncated.
 const ERROR_CODE_CHARS_MAX: usize = 32;
 /// The error codes that the server itself produces. Scripts can reply with any other text.
@@ -49,22 +49,22 @@ const SERVER_ERROR_CODES: &[&str] = &[
     "WRONGTYPE",
 ];
 /// Minimum interval between two updates of the rates.
-const RATE_MILLIS_MIN: u64 = 1_000;
+const RATE_INTERVAL_MS_MIN: u64 = 1_000;
 
 /// All statistics of a node.
 pub struct Metrics {
-    shares: Vec<Arc<Share>>,
+    per_worker: Vec<Arc<WorkerCounters>>,
     errors: Mutex<BTreeMap<String, u64>>,
     /// The spikes that LATENCY reports.
     pub latency: LatencyMonitor,
-    reset: Mutex<Reset>,
-    rates: Mutex<(u64, Totals, Rates)>,
+    reset: Mutex<Baseline>,
+    rates: Mutex<(u64, ClientTotals, ClientRates)>,
 }
 
 /// What one worker counts.
-struct Share {
-    taken: AtomicBool,
-    commands: Vec<CommandCells>,
+struct WorkerCounters {
+    is_claimed: AtomicBool,
+    commands: Vec<CommandCounters>,
     bytes_in: AtomicU64,
     bytes_out: AtomicU64,
     hits: AtomicU64,
@@ -72,20 +72,20 @@ struct Share {
 }
 
 #[derive(Default)]
-struct CommandCells {
+struct CommandCounters {
     calls: AtomicU64,
     micros: AtomicU64,
     rejected: AtomicU64,
     failed: AtomicU64,
     /// Made at the first call: most commands are never called.
-    latency: OnceLock<Recorder>,
+    latency: OnceLock<DurationRecorder>,
 }
 
 /// Where the counters stood at CONFIG RESETSTAT.
 #[derive(Default)]
-struct Reset {
+struct Baseline {
     commands: Vec<CommandStats>,
-    totals: Totals,
+    totals: ClientTotals,
     expired_keys: u64,
     evicted_keys: u64,
 }
@@ -104,12 +104,12 @@ pub struct CommandStats {
     /// How often it answered an error.
     pub failed: u64,
     /// How long the calls took.
-    pub latency: Durations,
+    pub latency: DurationHistogram,
 }
 
 /// Sums over all commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct ClientTotals {
     pub commands: u64,
     /// Bytes that clients sent.
     pub bytes_in: u64,
@@ -123,7 +123,7 @@ pub struct Totals {
 
 /// Averages over the last second or more.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rates {
+pub struct ClientRates {
     /// Commands a second.
     pub commands: u64,
     /// Bytes a second that clients sent.
@@ -134,66 +134,66 @@ pub struct Rates {
 
 /// The share of one worker, which alone may write to it: neither cloned nor shared between threads.
 pub struct WorkerMetrics {
-    share: Arc<Share>,
+    counters: Arc<WorkerCounters>,
     not_sync: PhantomData<Cell<()>>,
 }
 
 /// Adds to a cell that only one thread writes: a plain load and store, no locked instruction.
 #[inline]
-fn add(cell: &AtomicU64, amount: u64) {
-    cell.store(cell.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
+fn add(counter: &AtomicU64, amount: u64) {
+    counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
 }
 
 impl WorkerMetrics {
     /// Takes an executed command in.
     #[inline]
     pub fn record(&self, command: &Command, micros: u64) {
-        let Some(cells) = self.share.commands.get(command.number()) else { return };
-        add(&cells.calls, 1);
-        add(&cells.micros, micros);
-        cells.latency.get_or_init(Recorder::default).record(micros);
+        let Some(command_counters) = self.counters.commands.get(command.index()) else { return };
+        add(&command_counters.calls, 1);
+        add(&command_counters.micros, micros);
+        command_counters.latency.get_or_init(DurationRecorder::default).record(micros);
     }
 
     /// Takes a command in that was refused before execution (NOAUTH, no cluster yet).
     pub fn count_rejected(&self, command: &Command) {
-        if let Some(cells) = self.share.commands.get(command.number()) {
-            add(&cells.rejected, 1);
+        if let Some(command_counters) = self.counters.commands.get(command.index()) {
+            add(&command_counters.rejected, 1);
         }
     }
 
     /// Takes a command in that answered an error; [`WorkerMetrics::record`] counts its call.
     pub fn count_failed(&self, command: &Command) {
-        if let Some(cells) = self.share.commands.get(command.number()) {
-            add(&cells.failed, 1);
+        if let Some(command_counters) = self.counters.commands.get(command.index()) {
+            add(&command_counters.failed, 1);
         }
     }
 
     /// Takes bytes in that a client sent.
     #[inline]
     pub fn add_bytes_in(&self, bytes: usize) {
-        add(&self.share.bytes_in, bytes as u64);
+        add(&self.counters.bytes_in, bytes as u64);
     }
 
     /// Takes bytes in that were sent to a client.
     #[inline]
     pub fn add_bytes_out(&self, bytes: usize) {
-        add(&self.share.bytes_out, bytes as u64);
+        add(&self.counters.bytes_out, bytes as u64);
     }
 
     /// Takes in that a command has looked for a key to read it, and whether it was there.
     #[inline]
     pub fn count_lookup(&self, is_hit: bool) {
-        add(if is_hit { &self.share.hits } else { &self.share.misses }, 1);
+        add(if is_hit { &self.counters.hits } else { &self.counters.misses }, 1);
     }
 }
 
 impl Metrics {
     /// The statistics of a node with so many workers.
     pub fn new(workers: usize) -> Metrics {
-        let share = || {
-            Arc::new(Share {
-                taken: AtomicBool::new(false),
-                commands: table::all().iter().map(|_| CommandCells::default()).collect(),
+        let new_counters = || {
+            Arc::new(WorkerCounters {
+                is_claimed: AtomicBool::new(false),
+                commands: table::all().iter().map(|_| CommandCounters::default()).collect(),
                 bytes_in: AtomicU64::new(0),
                 bytes_out: AtomicU64::new(0),
                 hits: AtomicU64::new(0),
@@ -201,7 +201,7 @@ impl Metrics {
             })
         };
         Metrics {
-            shares: (0..workers).map(|_| share()).collect(),
+            per_worker: (0..workers).map(|_| new_counters()).collect(),
             errors: Mutex::default(),
             latency: LatencyMonitor::default(),
             reset: Mutex::default(),
@@ -214,10 +214,10 @@ impl Metrics {
     /// # Panics
     /// When the worker does not exist or has taken its share before: two writers would lose counts.
     pub fn worker(&self, index: usize) -> WorkerMetrics {
-        let share = self.shares.get(index).expect("every worker has counters");
-        let taken = share.taken.swap(true, Ordering::AcqRel);
-        assert!(!taken, "a worker may claim its counters only once");
-        WorkerMetrics { share: Arc::clone(share), not_sync: PhantomData }
+        let counters = self.per_worker.get(index).expect("every worker has counters");
+        let is_claimed = counters.is_claimed.swap(true, Ordering::AcqRel);
+        assert!(!is_claimed, "a worker may claim its counters only once");
+        WorkerMetrics { counters: Arc::clone(counters), not_sync: PhantomData }
     }
 
     /// Counts an error reply by its code, the first word of `text`.
@@ -231,7 +231,7 @@ impl Metrics {
         let mut errors = self.errors.lock();
         if let Some(count) = errors.get_mut(code) {
             *count += 1;
-        } else if errors.len() < ERROR_KINDS_MAX || SERVER_ERROR_CODES.contains(&code) {
+        } else if errors.len() < ERROR_CODES_MAX || SERVER_ERROR_CODES.contains(&code) {
             errors.insert(code.to_string(), 1);
         }
     }
@@ -257,7 +257,7 @@ impl Metrics {
         let now = self.commands_since_start();
         let mut changed: Vec<CommandStats> = match reset.commands.is_empty() {
             true => now,
-            false => now.iter().zip(&reset.commands).map(|(now, then)| now.since(then)).collect(),
+            false => now.iter().zip(&reset.commands).map(|(now, earlier)| now.since(earlier)).collect(),
         };
         changed.retain(|command| command.calls + command.rejected > 0);
         changed.sort_unstable_by_key(|command| command.name);
@@ -265,44 +265,44 @@ impl Metrics {
     }
 
     /// Sums since the last CONFIG RESETSTAT.
-    pub fn totals(&self) -> Totals {
-        let (now, then) = (self.totals_since_start(), self.reset.lock().totals);
-        Totals {
-            commands: now.commands.saturating_sub(then.commands),
-            bytes_in: now.bytes_in.saturating_sub(then.bytes_in),
-            bytes_out: now.bytes_out.saturating_sub(then.bytes_out),
-            hits: now.hits.saturating_sub(then.hits),
-            misses: now.misses.saturating_sub(then.misses),
+    pub fn totals(&self) -> ClientTotals {
+        let (now, earlier) = (self.totals_since_start(), self.reset.lock().totals);
+        ClientTotals {
+            commands: now.commands.saturating_sub(earlier.commands),
+            bytes_in: now.bytes_in.saturating_sub(earlier.bytes_in),
+            bytes_out: now.bytes_out.saturating_sub(earlier.bytes_out),
+            hits: now.hits.saturating_sub(earlier.hits),
+            misses: now.misses.saturating_sub(earlier.misses),
         }
     }
 
     /// Keys that were swept, and that were evicted, since the last CONFIG RESETSTAT.
-    pub fn expired_and_evicted(&self, Status { sweep, eviction, .. }: &Status) -> (u64, u64) {
+    pub fn expired_and_evicted(&self, ControlStatus { sweep, eviction, .. }: &ControlStatus) -> (u64, u64) {
         let reset = self.reset.lock();
         (sweep.swept.saturating_sub(reset.expired_keys), eviction.evicted.saturating_sub(reset.evicted_keys))
     }
 
     /// Averages between now and the last call that was at least a second ago. `now_ms` is any clock that only grows.
-    pub fn rates(&self, now_ms: u64) -> Rates {
+    pub fn rates(&self, now_ms: u64) -> ClientRates {
         let mut last = self.rates.lock();
-        let (then_ms, then, rates) = *last;
-        let elapsed_ms = now_ms.saturating_sub(then_ms);
-        if elapsed_ms < RATE_MILLIS_MIN {
+        let (earlier_ms, earlier, rates) = *last;
+        let elapsed_ms = now_ms.saturating_sub(earlier_ms);
+        if elapsed_ms < RATE_INTERVAL_MS_MIN {
             return rates;
         }
         let now = self.totals_since_start();
-        let rate = |now: u64, then: u64| now.saturating_sub(then).saturating_mul(1000) / elapsed_ms;
-        let rates = Rates {
-            commands: rate(now.commands, then.commands),
-            bytes_in: rate(now.bytes_in, then.bytes_in),
-            bytes_out: rate(now.bytes_out, then.bytes_out),
+        let rate = |now: u64, earlier: u64| now.saturating_sub(earlier).saturating_mul(1000) / elapsed_ms;
+        let rates = ClientRates {
+            commands: rate(now.commands, earlier.commands),
+            bytes_in: rate(now.bytes_in, earlier.bytes_in),
+            bytes_out: rate(now.bytes_out, earlier.bytes_out),
         };
         *last = (now_ms, now, rates);
         rates
     }
 
     /// CONFIG RESETSTAT, while the control plane has this `status`.
-    pub fn reset(&self, status: &Status) {
+    pub fn reset(&self, status: &ControlStatus) {
         let mut reset = self.reset.lock();
         reset.commands = self.commands_since_start();
         reset.totals = self.totals_since_start();
@@ -315,22 +315,26 @@ impl Metrics {
     pub fn commands_since_start(&self) -> Vec<CommandStats> {
         let sum = |command: &Command| {
             let mut sum = CommandStats { name: command.name, ..CommandStats::default() };
-            let cells = self.shares.iter().filter_map(|share| share.commands.get(command.number()));
-            cells.for_each(|cells| sum.add(cells));
+            let command_counters =
+                self.per_worker.iter().filter_map(|counters| counters.commands.get(command.index()));
+            command_counters.for_each(|command_counters| sum.add(command_counters));
             sum
         };
         table::all().iter().map(sum).collect()
     }
 
     /// Sums since the start.
-    pub fn totals_since_start(&self) -> Totals {
-        let mut totals = Totals::default();
-        for share in &self.shares {
-            totals.bytes_in += share.bytes_in.load(Ordering::Relaxed);
-            totals.bytes_out += share.bytes_out.load(Ordering::Relaxed);
-            totals.hits += share.hits.load(Ordering::Relaxed);
-            totals.misses += share.misses.load(Ordering::Relaxed);
-            let calls = share.commands.iter().map(|cells| cells.calls.load(Ordering::Relaxed));
+    pub fn totals_since_start(&self) -> ClientTotals {
+        let mut totals = ClientTotals::default();
+        for counters in &self.per_worker {
+            totals.bytes_in += counters.bytes_in.load(Ordering::Relaxed);
+            totals.bytes_out += counters.bytes_out.load(Ordering::Relaxed);
+            totals.hits += counters.hits.load(Ordering::Relaxed);
+            totals.misses += counters.misses.load(Ordering::Relaxed);
+            let calls = counters
+                .commands
+                .iter()
+                .map(|command_counters| command_counters.calls.load(Ordering::Relaxed));
             totals.commands += calls.sum::<u64>();
         }
         totals
@@ -338,25 +342,25 @@ impl Metrics {
 }
 
 impl CommandStats {
-    fn add(&mut self, cells: &CommandCells) {
-        self.calls += cells.calls.load(Ordering::Relaxed);
-        self.micros += cells.micros.load(Ordering::Relaxed);
-        self.rejected += cells.rejected.load(Ordering::Relaxed);
-        self.failed += cells.failed.load(Ordering::Relaxed);
-        if let Some(latency) = cells.latency.get() {
-            self.latency = self.latency.with(&latency.durations());
+    fn add(&mut self, command_counters: &CommandCounters) {
+        self.calls += command_counters.calls.load(Ordering::Relaxed);
+        self.micros += command_counters.micros.load(Ordering::Relaxed);
+        self.rejected += command_counters.rejected.load(Ordering::Relaxed);
+        self.failed += command_counters.failed.load(Ordering::Relaxed);
+        if let Some(latency) = command_counters.latency.get() {
+            self.latency = self.latency.merged(&latency.durations());
         }
     }
 
-    /// What was counted since `then`.
-    pub fn since(&self, then: &CommandStats) -> CommandStats {
+    /// What was counted since `earlier`.
+    pub fn since(&self, earlier: &CommandStats) -> CommandStats {
         CommandStats {
             name: self.name,
-            calls: self.calls.saturating_sub(then.calls),
-            micros: self.micros.saturating_sub(then.micros),
-            rejected: self.rejected.saturating_sub(then.rejected),
-            failed: self.failed.saturating_sub(then.failed),
-            latency: self.latency.since(&then.latency),
+            calls: self.calls.saturating_sub(earlier.calls),
+            micros: self.micros.saturating_sub(earlier.micros),
+            rejected: self.rejected.saturating_sub(earlier.rejected),
+            failed: self.failed.saturating_sub(earlier.failed),
+            latency: self.latency.since(&earlier.latency),
         }
     }
 }
@@ -370,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shares_of_all_workers_are_added_up() {
+    fn the_counters_of_all_workers_are_summed() {
         let metrics = Metrics::new(2);
         let (a, b) = (metrics.worker(0), metrics.worker(1));
         a.record(command("get"), 10);
@@ -388,42 +392,45 @@ mod tests {
         assert_eq!((commands[0].calls, commands[0].micros, commands[0].failed), (2, 40, 1));
         assert_eq!(commands[0].latency.count(), 2);
         assert_eq!((commands[1].calls, commands[1].rejected), (0, 1));
-        assert_eq!(metrics.totals(), Totals { commands: 3, bytes_in: 100, bytes_out: 7, hits: 3, misses: 1 });
+        assert_eq!(
+            metrics.totals(),
+            ClientTotals { commands: 3, bytes_in: 100, bytes_out: 7, hits: 3, misses: 1 }
+        );
     }
 
     #[test]
-    fn a_reset_starts_the_counts_anew() {
+    fn a_reset_restarts_the_counts_from_zero() {
         let metrics = Metrics::new(1);
         let worker = metrics.worker(0);
         worker.record(command("get"), 10);
         metrics.count_error("WRONGTYPE Operation against …");
-        metrics.reset(&Status::default());
+        metrics.reset(&ControlStatus::default());
         assert!(metrics.commands().is_empty() && metrics.errors().is_empty());
-        assert_eq!(metrics.totals(), Totals::default());
+        assert_eq!(metrics.totals(), ClientTotals::default());
         worker.record(command("get"), 20);
         let commands = metrics.commands();
         assert_eq!((commands[0].calls, commands[0].micros, commands[0].latency.count()), (1, 20, 1));
-        assert_eq!(metrics.commands_since_start()[command("get").number()].calls, 2);
+        assert_eq!(metrics.commands_since_start()[command("get").index()].calls, 2);
     }
 
     #[test]
     #[should_panic(expected = "once")]
-    fn a_share_has_one_writer() {
+    fn a_worker_cannot_claim_its_counters_twice() {
         let metrics = Metrics::new(1);
         let _first = metrics.worker(0);
         let _second = metrics.worker(0);
     }
 
     #[test]
-    fn errors_are_counted_by_code_and_bounded_in_kinds() {
+    fn errors_are_counted_by_code_up_to_a_limit_on_distinct_codes() {
         let metrics = Metrics::new(1);
         metrics.count_error("ERR syntax error");
         metrics.count_error("ERR no such key");
         assert_eq!(metrics.errors(), [("ERR".to_string(), 2)]);
         (0..500).for_each(|kind| metrics.count_error(&format!("E{kind} x")));
-        assert_eq!(metrics.errors().len(), ERROR_KINDS_MAX);
+        assert_eq!(metrics.errors().len(), ERROR_CODES_MAX);
         metrics.count_error("TIMEOUT is counted although scripts have filled the table");
-        let other = ERROR_KINDS_MAX as u64 - 1;
+        let other = ERROR_CODES_MAX as u64 - 1;
         assert_eq!(metrics.public_errors(), [("ERR", 2), ("OTHER", other), ("TIMEOUT", 1)].into());
     }
 
@@ -434,9 +441,9 @@ mod tests {
         metrics.rates(10_000);
         (0..50).for_each(|_| worker.record(command("get"), 1));
         worker.add_bytes_in(4096);
-        assert_eq!(metrics.rates(10_999), Rates::default(), "too soon");
+        assert_eq!(metrics.rates(10_999), ClientRates::default(), "too soon");
         let rates = metrics.rates(12_000);
-        assert_eq!(rates, Rates { commands: 25, bytes_in: 2048, bytes_out: 0 });
+        assert_eq!(rates, ClientRates { commands: 25, bytes_in: 2048, bytes_out: 0 });
         assert_eq!(metrics.rates(12_100), rates);
     }
 }

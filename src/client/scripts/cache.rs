@@ -1,6 +1,6 @@
 //! A node's in-memory cache of script texts, by SHA-1.
 
-use gyre_scripting::{Sha, Source};
+use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 use lru::LruCache;
 
@@ -29,7 +29,7 @@ pub struct ScriptCache {
 }
 
 struct Part {
-    sources: LruCache<Sha, Source>,
+    sources: LruCache<Sha, ScriptSource>,
     bytes: usize,
 }
 
@@ -53,12 +53,12 @@ impl ScriptCache {
     }
 
     /// The script `sha`, which becomes the most recently used one.
-    pub fn get(&mut self, sha: Sha) -> Option<Source> {
+    pub fn get(&mut self, sha: Sha) -> Option<ScriptSource> {
         self.loaded.sources.get(&sha).or_else(|| self.evaluated.sources.get(&sha)).cloned()
     }
 
     /// Adds `source`, unless a SCRIPT FLUSH later than `flushed_at` has removed it since it was obtained.
-    pub fn insert(&mut self, source: &Source, provenance: Provenance, flushed_at: Hlc) {
+    pub fn insert(&mut self, source: &ScriptSource, provenance: Provenance, flushed_at: Hlc) {
         self.apply_flush(flushed_at);
         match provenance {
             _ if flushed_at < self.flushed_at => {}
@@ -88,27 +88,27 @@ impl Part {
     }
 
     /// Adds `source`, and returns the number of scripts evicted to stay within `count_max` and [`PART_BYTES_MAX`].
-    fn insert(&mut self, source: &Source, count_max: usize) -> u64 {
+    fn insert(&mut self, source: &ScriptSource, count_max: usize) -> u64 {
         if self.sources.put(source.sha(), source.clone()).is_none() {
-            self.bytes += weight(source);
+            self.bytes += size_bytes(source);
         }
         let mut evicted = 0;
         while (self.sources.len() > count_max || self.bytes > PART_BYTES_MAX)
             && let Some((_, oldest)) = self.sources.pop_lru()
         {
-            self.bytes -= weight(&oldest);
+            self.bytes -= size_bytes(&oldest);
             evicted += 1;
         }
         evicted
     }
 
     fn remove(&mut self, sha: Sha) {
-        self.bytes -= self.sources.pop(&sha).as_ref().map_or(0, weight);
+        self.bytes -= self.sources.pop(&sha).as_ref().map_or(0, size_bytes);
     }
 }
 
 /// The memory that a cached script takes, in bytes, approximately.
-fn weight(source: &Source) -> usize {
+fn size_bytes(source: &ScriptSource) -> usize {
     const ENTRY_BYTES: usize = 128;
     source.text().len() + ENTRY_BYTES
 }
@@ -117,8 +117,8 @@ fn weight(source: &Source) -> usize {
 mod tests {
     use super::*;
 
-    fn script(number: usize, bytes: usize) -> Source {
-        Source::new(format!("return {number}{}", " ".repeat(bytes)).into_bytes())
+    fn script(number: usize, bytes: usize) -> ScriptSource {
+        ScriptSource::new(format!("return {number}{}", " ".repeat(bytes)).into_bytes())
     }
 
     #[test]

@@ -4,18 +4,20 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use gyre_protocol::Reply;
-use gyre_scripting::{Call, Ended, Input, Interpreter, Log, LogLevel, Step};
+use gyre_scripting::{
+    Interpreter, ScriptCall, ScriptInput, ScriptLogLevel, ScriptLogLine, ScriptOutput, ScriptStep,
+};
 use tokio::sync::{Mutex, Semaphore};
 
-use super::running::{RunningScript, SLOW_AFTER, Stop};
-use crate::client::commands::{CommandError, Context, REDIS_VERSION};
+use super::running::{RunningScript, SLOW_AFTER, StopReason};
+use crate::client::commands::{CommandContext, CommandError, REDIS_VERSION};
 
 /// The number of scripts that a worker runs at a time. Further ones wait.
 const RUNNING_MAX: usize = 64;
 /// The number of idle interpreters that a worker keeps.
 const IDLE_MAX: usize = 8;
 /// A script that keeps calling commands yields to the event loop at this interval.
-const SLICE: Duration = Duration::from_millis(2);
+const TIME_SLICE: Duration = Duration::from_millis(2);
 
 /// The interpreters of one worker.
 pub struct Interpreters {
@@ -36,7 +38,7 @@ impl Default for Interpreters {
 }
 
 impl Interpreters {
-    fn take(&self, cx: &Context) -> Result<Interpreter, CommandError> {
+    fn take(&self, cx: &CommandContext) -> Result<Interpreter, CommandError> {
         let new = || Interpreter::new(REDIS_VERSION, &cx.shared().request_memory);
         let idle = self.idle.borrow_mut().pop();
         idle.map_or_else(new, Ok).map_err(|error| CommandError::Text(format!("ERR {error}").into()))
@@ -57,38 +59,38 @@ impl Interpreters {
 
 /// Runs `call` to its end. `execute` runs each command that the script calls.
 ///
-/// A script that is [stopped](Stop) ends with an error, and aborts the transaction of `cx`.
+/// A script that is [stopped](super::running::StopReason) ends with an error, and aborts the transaction of `cx`.
 ///
 /// # Errors
 /// No interpreter could be created.
 pub async fn drive(
-    cx: &Context,
-    call: Call,
+    cx: &CommandContext,
+    call: ScriptCall,
     execute: impl AsyncFn(Vec<Vec<u8>>) -> Reply,
-) -> Result<Ended, CommandError> {
+) -> Result<ScriptOutput, CommandError> {
     let interpreters = &cx.connections().interpreters;
-    let registration = cx.shared().scripts.running.register(&call.code, cx.job());
+    let registration = cx.shared().scripts.running.register(&call.code, cx.txn_id());
     let script = &*registration.script;
     let _permit = interpreters.permits.acquire().await;
     let mut running = interpreters.take(cx)?.begin(call);
-    let (mut input, mut slice_started, mut is_reported) = (Input::GoOn, script.started, false);
+    let (mut input, mut slice_started, mut is_reported) = (ScriptInput::Continue, script.started, false);
     loop {
         if let Some(stop) = script.stop.get() {
             if let Some(transaction) = cx.transaction() {
                 transaction.kill();
             }
-            input = Input::Stop(stop.error().into());
+            input = ScriptInput::Stop(stop.error().into());
         }
         input = match running.resume(input) {
-            Step::Call(words) => Input::Reply(execute(words).await),
-            Step::Pause => Input::GoOn,
-            Step::Done(mut ended) => {
+            ScriptStep::Command(args) => ScriptInput::Reply(execute(args).await),
+            ScriptStep::Pause => ScriptInput::Continue,
+            ScriptStep::Done(mut ended) => {
                 interpreters.put_back(ended.interpreter.take());
                 ended.logs.iter().for_each(log);
                 return Ok(*ended);
             }
         };
-        if matches!(input, Input::GoOn) || slice_started.elapsed() >= SLICE {
+        if matches!(input, ScriptInput::Continue) || slice_started.elapsed() >= TIME_SLICE {
             interpreters.yield_to_others().await;
             slice_started = Instant::now();
             supervise(cx, script, &mut is_reported);
@@ -97,13 +99,13 @@ pub async fn drive(
 }
 
 /// Stops `script` if it has run for too long or its user was deleted, and logs once that it is slow.
-fn supervise(cx: &Context, script: &RunningScript, is_reported: &mut bool) {
+fn supervise(cx: &CommandContext, script: &RunningScript, is_reported: &mut bool) {
     let (elapsed, timeout_ms) = (script.started.elapsed(), cx.node().config.load().script_timeout_ms);
     if timeout_ms > 0 && elapsed >= Duration::from_millis(timeout_ms) {
-        _ = script.stop.set(Stop::TimedOut);
+        _ = script.stop.set(StopReason::TimedOut);
     } else if elapsed >= SLOW_AFTER {
         if cx.user().is_some_and(|user| !cx.shared().users.contains(user)) {
-            _ = script.stop.set(Stop::UserDeleted);
+            _ = script.stop.set(StopReason::UserDeleted);
         }
         if !std::mem::replace(is_reported, true) {
             let seconds = SLOW_AFTER.as_secs();
@@ -112,11 +114,11 @@ fn supervise(cx: &Context, script: &RunningScript, is_reported: &mut bool) {
     }
 }
 
-fn log(line: &Log) {
+fn log(line: &ScriptLogLine) {
     let text = String::from_utf8_lossy(&line.text);
     match line.level {
-        LogLevel::Debug | LogLevel::Verbose => tracing::debug!("script: {text}"),
-        LogLevel::Notice => tracing::info!("script: {text}"),
-        LogLevel::Warning => tracing::warn!("script: {text}"),
+        ScriptLogLevel::Debug | ScriptLogLevel::Verbose => tracing::debug!("script: {text}"),
+        ScriptLogLevel::Notice => tracing::info!("script: {text}"),
+        ScriptLogLevel::Warning => tracing::warn!("script: {text}"),
     }
 }

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gyre_protocol::Reply;
-use gyre_scripting::{ACL_CHECK, Call, Code, Ended, Function, Source};
+use gyre_scripting::{ACL_CHECK, FunctionInfo, ScriptCall, ScriptCode, ScriptOutput, ScriptSource};
 use gyre_storage::KeyRef;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -25,11 +25,11 @@ use self::drive::drive;
 pub use self::requests::ScriptRequest;
 use self::running::RunningScripts;
 pub use self::running::stop_when_abandoned;
-use crate::client::access::{OVERWEIGHT, lacks_room};
-use crate::client::acl::Origin;
-use crate::client::commands::{Arguments, CommandError, Context};
-use crate::client::jobs;
-use crate::client::table::{self, Run};
+use crate::client::access::{MAX_DATA_EXCEEDED, is_rejected_by_max_data};
+use crate::client::acl::CommandOrigin;
+use crate::client::commands::{Arguments, CommandContext, CommandError};
+use crate::client::table::{self, Handler};
+use crate::client::transaction_request;
 use crate::worker::node::Node;
 
 /// Where the texts of functions are, and those of scripts, by their SHA-1.
@@ -37,12 +37,12 @@ pub const FUNCTIONS_DB: u8 = 254;
 pub const SCRIPTS_DB: u8 = 255;
 
 /// Whether database `db` has keys of clients.
-pub fn is_of_clients(db: u8) -> bool {
+pub fn is_client_db(db: u8) -> bool {
     db < FUNCTIONS_DB
 }
 
 /// A library has so long to register its functions.
-const LOADED_WITHIN: Duration = Duration::from_millis(500);
+const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
 
@@ -57,46 +57,52 @@ impl Scripts {
     /// Locks the cache, after applying the latest SCRIPT FLUSH that `node` knows.
     pub fn cache(&self, node: &Node) -> MutexGuard<'_, ScriptCache> {
         let mut cache = self.cache.lock();
-        cache.apply_flush(node.store.horizon(SCRIPTS_DB).hlc);
+        cache.apply_flush(node.store.flush_version(SCRIPTS_DB).hlc);
         cache
     }
 }
 
 /// Runs a script or a function in the transaction of `cx`.
 pub async fn run(
-    cx: &Context,
-    code: Code,
+    cx: &CommandContext,
+    code: ScriptCode,
     keys: Vec<Vec<u8>>,
     arguments: Vec<Vec<u8>>,
     is_read_only: bool,
 ) -> Reply {
-    let call = Call { keys, arguments, now_ms: cx.now().0, seed: rand::random(), ..Call::new(code) };
-    let cx = &cx.scripted();
+    let call =
+        ScriptCall { keys, arguments, now_ms: cx.now().0, seed: rand::random(), ..ScriptCall::new(code) };
+    let cx = &cx.for_script();
     let has_written = Cell::new(false);
-    let ended =
-        drive(cx, call, async |words| call_command(cx, &words, is_read_only, &has_written).await).await;
+    let ended = drive(cx, call, async |args| call_command(cx, &args, is_read_only, &has_written).await).await;
     match ended {
-        Ok(Ended { result, .. }) => result.unwrap_or_else(|error| Reply::Error(error.into())),
+        Ok(ScriptOutput { result, .. }) => result.unwrap_or_else(|error| Reply::Error(error.into())),
         Err(error) => error.into(),
     }
 }
 
 /// The functions of a library.
-pub async fn functions_of(cx: &Context, library: Source) -> Result<Vec<Function>, CommandError> {
-    let loading = drive(cx, Call::new(Code::Library(library)), refuse);
-    let loaded = tokio::time::timeout(LOADED_WITHIN, loading).await;
+pub async fn functions_of(
+    cx: &CommandContext,
+    library: ScriptSource,
+) -> Result<Vec<FunctionInfo>, CommandError> {
+    let loading = drive(cx, ScriptCall::new(ScriptCode::Library(library)), reject_call);
+    let loaded = tokio::time::timeout(LOAD_TIMEOUT, loading).await;
     let mut ended = loaded.map_err(|_| CommandError::text("ERR FUNCTION LOAD timeout"))??;
     let functions = std::mem::take(&mut ended.functions);
     result(ended).map(|_| functions)
 }
 
 /// Compiles `source`, without running it.
-async fn check(cx: &Context, source: &Source) -> Result<(), CommandError> {
-    drive(cx, Call::new(Code::Check(source.clone())), refuse).await.and_then(result).map(|_| ())
+async fn check(cx: &CommandContext, source: &ScriptSource) -> Result<(), CommandError> {
+    drive(cx, ScriptCall::new(ScriptCode::Check(source.clone())), reject_call)
+        .await
+        .and_then(result)
+        .map(|_| ())
 }
 
 /// What `ended` gives, if it is no error.
-fn result(ended: Ended) -> Result<Reply, CommandError> {
+fn result(ended: ScriptOutput) -> Result<Reply, CommandError> {
     match ended.result {
         Ok(Reply::Error(error)) => Err(CommandError::Text(error)),
         Ok(reply) => Ok(reply),
@@ -105,14 +111,14 @@ fn result(ended: Ended) -> Result<Reply, CommandError> {
 }
 
 /// The answer to commands of what is only looked at.
-async fn refuse(_: Vec<Vec<u8>>) -> Reply {
+async fn reject_call(_: Vec<Vec<u8>>) -> Reply {
     Reply::error("ERR redis.call can only be called inside a script invocation")
 }
 
-/// Whether the user of the script may send the request `words`.
-fn may_call(cx: &Context, words: &[Vec<u8>]) -> Reply {
-    let arguments: Arguments = words.iter().collect();
-    let Some(command) = table::named(arguments.args()) else {
+/// Whether the user of the script may send the request `args`.
+fn may_call(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
+    let arguments: Arguments = args.iter().collect();
+    let Some(command) = table::find_by_args(arguments.args()) else {
         return Reply::error("ERR Invalid command passed to redis.acl_check_cmd()");
     };
     let may_call = cx.restrictions().is_none_or(|user| user.check(command, arguments.args()).is_ok());
@@ -121,45 +127,47 @@ fn may_call(cx: &Context, words: &[Vec<u8>]) -> Reply {
 
 /// Does what a script calls.
 async fn call_command(
-    cx: &Context,
-    words: &[Vec<u8>],
+    cx: &CommandContext,
+    args: &[Vec<u8>],
     is_read_only: bool,
     has_written: &Cell<bool>,
 ) -> Reply {
-    if let Some((name, request)) = words.split_first()
+    if let Some((name, request)) = args.split_first()
         && name == ACL_CHECK
     {
         return may_call(cx, request);
     }
-    let arguments = Arguments::of(words.iter().map(Vec::as_slice));
+    let arguments = Arguments::from_slices(args.iter().map(Vec::as_slice));
     let command = match table::resolve(arguments.args()) {
         Ok(command) => command,
         Err(_) => {
             return Reply::error(match table::lookup(arguments.get(0)) {
                 None => "ERR Unknown Redis command called from script",
                 // A subcommand that Gyre does not have.
-                Some(container) if matches!(container.run, Run::Subcommands) && arguments.len() > 1 => {
+                Some(container)
+                    if matches!(container.handler, Handler::Subcommands) && arguments.len() > 1 =>
+                {
                     NOT_ALLOWED
                 }
                 Some(_) => "ERR Wrong number of args calling Redis command from script",
             });
         }
     };
-    if command.flags.has("noscript") {
+    if command.flags.contains("noscript") {
         return Reply::error(NOT_ALLOWED);
     }
-    if let Err(denial) = cx.authorize(Origin::Script, arguments.args()) {
+    if let Err(denial) = cx.authorize(CommandOrigin::Script, arguments.args()) {
         return Reply::Error(format!("ERR ACL failure in script: {}", denial.message).into());
     }
-    if is_read_only && command.flags.has("write") {
+    if is_read_only && command.flags.contains("write") {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
     // As in Redis, one that has begun to write is not stopped half way.
-    if !has_written.get() && lacks_room(cx.node(), command) {
-        return Reply::error(OVERWEIGHT);
+    if !has_written.get() && is_rejected_by_max_data(cx.node(), command) {
+        return Reply::error(MAX_DATA_EXCEEDED);
     }
-    has_written.set(has_written.get() || command.flags.has("write"));
-    jobs::call(cx, command, &arguments).await
+    has_written.set(has_written.get() || command.flags.contains("write"));
+    transaction_request::run_command(cx, command, &arguments).await
 }
 
 /// Kept by name: what a node has read of all libraries.
@@ -167,42 +175,46 @@ async fn call_command(
 pub struct Libraries {
     /// The digest of what they were read from.
     digest: u64,
-    pub all: Vec<Library>,
+    pub all: Vec<LoadedLibrary>,
 }
 
 /// Functions that were loaded together.
-pub struct Library {
+pub struct LoadedLibrary {
     pub name: String,
-    pub source: Source,
-    pub functions: Vec<Function>,
+    pub source: ScriptSource,
+    pub functions: Vec<FunctionInfo>,
 }
 
 /// All libraries as they are now.
-pub async fn libraries(cx: &Context) -> Result<Rc<Libraries>, CommandError> {
-    let outside = cx.outside();
+pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandError> {
+    let outside = cx.outside_transaction();
     // A transaction sees what it has loaded itself. Else they are no part of it: all that call functions would hold each other up.
-    let own = cx
-        .transaction()
-        .and_then(|own| own.draft.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES)).cloned());
-    let record = match own {
+    let uncommitted = cx.transaction().and_then(|uncommitted| {
+        uncommitted.write_set.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES)).cloned()
+    });
+    let record = match uncommitted {
         Some(record) => record,
         None => outside.read(FUNCTIONS_DB, LIBRARIES).await?,
     };
-    let present = Rc::clone(&cx.connections().libraries.borrow());
-    if present.digest == record.digest() {
-        return Ok(present);
+    let cached = Rc::clone(&cx.connections().libraries.borrow());
+    if cached.digest == record.digest() {
+        return Ok(cached);
     }
     let mut all = Vec::new();
-    let elements = record.elements().into_iter().flat_map(|all| all.iter(gyre_storage::Kind::Hash, 0));
+    let elements = record.elements().into_iter().flat_map(|all| all.iter(gyre_storage::ElementKind::Hash, 0));
     for element in elements {
-        let source = Source::new(element.value());
+        let source = ScriptSource::new(element.value());
         let functions = functions_of(&outside, source.clone()).await?;
-        all.push(Library { name: String::from_utf8_lossy(element.name()).into_owned(), source, functions });
+        all.push(LoadedLibrary {
+            name: String::from_utf8_lossy(element.name()).into_owned(),
+            source,
+            functions,
+        });
     }
     all.sort_by(|one, other| one.name.cmp(&other.name));
-    let read = Rc::new(Libraries { digest: record.digest(), all });
-    *cx.connections().libraries.borrow_mut() = Rc::clone(&read);
-    Ok(read)
+    let loaded = Rc::new(Libraries { digest: record.digest(), all });
+    *cx.connections().libraries.borrow_mut() = Rc::clone(&loaded);
+    Ok(loaded)
 }
 
 /// The hash that has the text of each library by its name.

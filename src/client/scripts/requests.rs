@@ -5,13 +5,13 @@ use std::rc::Rc;
 use futures_util::future::join_all;
 use gyre_cluster::node::NodeId;
 use gyre_protocol::{Args, integer};
-use gyre_scripting::{Sha, Source};
+use gyre_scripting::{ScriptSource, Sha};
 use gyre_storage::Hlc;
 
 use super::Scripts;
 use super::cache::Provenance;
-use crate::client::commands::Context;
-use crate::client::errands;
+use crate::client::commands::CommandContext;
+use crate::client::rpc;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 
@@ -19,13 +19,13 @@ use crate::worker::node::Node;
 #[derive(Debug, PartialEq)]
 pub enum ScriptRequest {
     /// Caches a script from EVAL. `flushed_at` is the time of the latest SCRIPT FLUSH that the sender knows.
-    Cache { source: Source, flushed_at: Hlc },
+    Cache { source: ScriptSource, flushed_at: Hlc },
     /// Replies with the text of a cached script.
     Fetch { sha: Sha, flushed_at: Hlc },
     /// Kills all running scripts, and replies with a byte if there was one.
     KillAll,
     /// Kills the slow scripts of a job whose client has disconnected.
-    KillAbandoned { job: u64 },
+    KillAbandoned { txn_id: u64 },
     /// Replies with the [longest-running](super::running::RunningScripts::longest) script: the milliseconds since its
     /// start in 8 bytes, big-endian, and its name.
     Longest,
@@ -45,20 +45,20 @@ impl ScriptRequest {
                 (b"fetch", digits.as_bytes(), flushed_at.0)
             }
             Self::KillAll => (b"kill-all", b"", 0),
-            Self::KillAbandoned { job } => (b"kill-abandoned", b"", *job),
+            Self::KillAbandoned { txn_id } => (b"kill-abandoned", b"", *txn_id),
             Self::Longest => (b"longest", b"", 0),
         };
-        errands::tell(worker, node, &[Self::NAME, kind, bytes], [number]).await
+        rpc::call(worker, node, &[Self::NAME, kind, bytes], [number]).await
     }
 
     /// Reads what [`ScriptRequest::send`] has sent; `None` if it is malformed.
     pub fn decode(args: Args<'_>) -> Option<ScriptRequest> {
         let (bytes, number) = (args.arg(2), integer(args.arg(3))?.cast_unsigned());
         match args.arg(1) {
-            b"cache" => Some(Self::Cache { source: Source::new(bytes), flushed_at: Hlc(number) }),
+            b"cache" => Some(Self::Cache { source: ScriptSource::new(bytes), flushed_at: Hlc(number) }),
             b"fetch" => Some(Self::Fetch { sha: Sha::parse(bytes)?, flushed_at: Hlc(number) }),
             b"kill-all" => Some(Self::KillAll),
-            b"kill-abandoned" => Some(Self::KillAbandoned { job: number }),
+            b"kill-abandoned" => Some(Self::KillAbandoned { txn_id: number }),
             b"longest" => Some(Self::Longest),
             _ => None,
         }
@@ -77,8 +77,8 @@ impl ScriptRequest {
                 cache.get(*sha).map_or_else(Vec::new, |source| source.text().to_vec())
             }
             Self::KillAll => Vec::from_iter(scripts.running.kill_all().then_some(1)),
-            Self::KillAbandoned { job } => {
-                scripts.running.kill_abandoned(*job);
+            Self::KillAbandoned { txn_id } => {
+                scripts.running.kill_abandoned(*txn_id);
                 Vec::new()
             }
             Self::Longest => scripts.running.longest().map_or_else(Vec::new, |(elapsed, name)| {
@@ -89,9 +89,15 @@ impl ScriptRequest {
     }
 
     /// Executes the request on this node and on all others that are up. Returns the replies that are not empty.
-    pub async fn broadcast(&self, cx: &Context) -> Vec<Vec<u8>> {
-        let own = self.serve(cx.node(), &cx.shared().scripts);
-        let others = errands::peers(cx.node()).into_iter().map(|node| self.send(cx.worker(), node));
-        join_all(others).await.into_iter().flatten().chain([own]).filter(|reply| !reply.is_empty()).collect()
+    pub async fn broadcast(&self, cx: &CommandContext) -> Vec<Vec<u8>> {
+        let local = self.serve(cx.node(), &cx.shared().scripts);
+        let others = rpc::peers(cx.node()).into_iter().map(|node| self.send(cx.worker(), node));
+        join_all(others)
+            .await
+            .into_iter()
+            .flatten()
+            .chain([local])
+            .filter(|reply| !reply.is_empty())
+            .collect()
     }
 }

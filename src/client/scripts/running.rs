@@ -4,13 +4,13 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use gyre_scripting::{Code, Sha};
+use gyre_scripting::{ScriptCode, Sha};
 use parking_lot::Mutex;
 use slab::Slab;
 
 use super::ScriptRequest;
-use crate::client::commands::Context;
-use crate::client::jobs::Job;
+use crate::client::commands::CommandContext;
+use crate::client::transaction_request::TransactionRequest;
 
 /// A script may run this long after its start even if its client has disconnected, because some clients send a
 /// command and close the connection without waiting for the reply.
@@ -20,23 +20,23 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a script is stopped. Its writes are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopReason {
     Killed,
     ClientDisconnected,
     UserDeleted,
     TimedOut,
 }
 
-impl Stop {
+impl StopReason {
     /// The error reply.
     pub fn error(self) -> &'static str {
         match self {
-            Stop::Killed => "ERR Error running script: Script killed by user with SCRIPT KILL.",
-            Stop::ClientDisconnected => {
+            StopReason::Killed => "ERR Error running script: Script killed by user with SCRIPT KILL.",
+            StopReason::ClientDisconnected => {
                 "ERR the script was stopped because its client had closed the connection"
             }
-            Stop::UserDeleted => "NOPERM the script was stopped because its user was deleted",
-            Stop::TimedOut => {
+            StopReason::UserDeleted => "NOPERM the script was stopped because its user was deleted",
+            StopReason::TimedOut => {
                 "ERR the script exceeded script-timeout-ms and was stopped; it has written nothing"
             }
         }
@@ -48,11 +48,11 @@ pub struct RunningScript {
     sha: Sha,
     /// The name of the function, if it is one.
     function: Option<String>,
-    /// The id of its [`Job`].
-    job: u64,
+    /// The id of its [`TransactionRequest`].
+    txn_id: u64,
     pub started: Instant,
     /// Set by any thread to stop the script at its next step.
-    pub stop: OnceLock<Stop>,
+    pub stop: OnceLock<StopReason>,
 }
 
 impl RunningScript {
@@ -80,29 +80,31 @@ impl Drop for Registration<'_> {
 }
 
 impl RunningScripts {
-    /// Lists `code`, which starts now as a part of the job `job`.
-    pub fn register(&self, code: &Code, job: u64) -> Registration<'_> {
+    /// Lists `code`, which starts now as a part of the job `txn_id`.
+    pub fn register(&self, code: &ScriptCode, txn_id: u64) -> Registration<'_> {
         let (sha, function) = match code {
-            Code::Script(source) | Code::Check(source) | Code::Library(source) => (source.sha(), None),
-            Code::Function { library, name } => (library.sha(), Some(name.clone())),
+            ScriptCode::Script(source) | ScriptCode::Check(source) | ScriptCode::Library(source) => {
+                (source.sha(), None)
+            }
+            ScriptCode::Function { library, name } => (library.sha(), Some(name.clone())),
         };
         let script =
-            Arc::new(RunningScript { sha, function, job, started: Instant::now(), stop: OnceLock::new() });
+            Arc::new(RunningScript { sha, function, txn_id, started: Instant::now(), stop: OnceLock::new() });
         Registration { all: self, index: self.0.lock().insert(Arc::clone(&script)), script }
     }
 
     /// Stops all scripts, and returns whether there was one.
     pub fn kill_all(&self) -> bool {
         let all = self.0.lock();
-        all.iter().for_each(|(_, script)| _ = script.stop.set(Stop::Killed));
+        all.iter().for_each(|(_, script)| _ = script.stop.set(StopReason::Killed));
         !all.is_empty()
     }
 
-    /// Stops the script of `job`, if it has run for [`SLOW_AFTER`].
-    pub fn kill_abandoned(&self, job: u64) {
+    /// Stops the script of `txn_id`, if it has run for [`SLOW_AFTER`].
+    pub fn kill_abandoned(&self, txn_id: u64) {
         for (_, script) in &*self.0.lock() {
-            if script.job == job && script.started.elapsed() >= SLOW_AFTER {
-                _ = script.stop.set(Stop::ClientDisconnected);
+            if script.txn_id == txn_id && script.started.elapsed() >= SLOW_AFTER {
+                _ = script.stop.set(StopReason::ClientDisconnected);
             }
         }
     }
@@ -115,17 +117,17 @@ impl RunningScripts {
     }
 }
 
-/// Watches the client of `cx` while `job` runs. Once the client has disconnected, stops the job's slow scripts on
+/// Watches the client of `cx` while `txn` runs. Once the client has disconnected, stops the job's slow scripts on
 /// whichever node they run. Never returns; drop the future when the job ends.
-pub async fn stop_when_abandoned(cx: &Context, job: &Job) -> Infallible {
-    if job.runs_scripts() {
+pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) -> Infallible {
+    if txn.runs_scripts() {
         tokio::time::sleep(SLOW_AFTER).await;
-        Box::pin(watch_client(cx, job.id)).await;
+        Box::pin(watch_client(cx, txn.id)).await;
     }
     std::future::pending().await
 }
 
-async fn watch_client(cx: &Context, job: u64) {
+async fn watch_client(cx: &CommandContext, txn_id: u64) {
     let watched = cx.connection().map(|connection| connection.watch_for_disconnect());
     while cx.connection().is_some_and(|connection| !connection.has_disconnected()) {
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
@@ -133,7 +135,7 @@ async fn watch_client(cx: &Context, job: u64) {
     drop(watched);
     loop {
         // The job may still be queued, or run another script next.
-        ScriptRequest::KillAbandoned { job }.broadcast(cx).await;
+        ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
     }
 }

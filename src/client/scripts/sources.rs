@@ -9,25 +9,25 @@ use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use gyre_scripting::{Sha, Source};
-use gyre_storage::{Hlc, KeyRef, View};
+use gyre_scripting::{ScriptSource, Sha};
+use gyre_storage::{Hlc, KeyRef, ValueView};
 
 use super::cache::Provenance;
 use super::{SCRIPTS_DB, ScriptRequest, check};
-use crate::client::access::OVERWEIGHT;
-use crate::client::commands::{CommandError, Context};
-use crate::client::errands;
+use crate::client::access::MAX_DATA_EXCEEDED;
+use crate::client::commands::{CommandContext, CommandError};
+use crate::client::rpc;
 
 /// The script that EVAL has sent, which EVALSHA finds from now on.
 ///
 /// # Errors
 /// It does not compile. Nothing is cached then.
-pub async fn evaluated(cx: &Context, text: &[u8]) -> Result<Source, CommandError> {
+pub async fn evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
     let flushed_at = match lookup(cx, Sha::of(text)) {
         Ok(source) => return Ok(source),
         Err(flushed_at) => flushed_at,
     };
-    let source = Source::new(text);
+    let source = ScriptSource::new(text);
     Box::pin(check(cx, &source)).await?;
     cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Evaluated, flushed_at);
     let request = Rc::new(ScriptRequest::Cache { source: source.clone(), flushed_at });
@@ -43,15 +43,15 @@ pub async fn evaluated(cx: &Context, text: &[u8]) -> Result<Source, CommandError
 ///
 /// # Errors
 /// It does not compile, the node exceeds `max-data`, or the write fails.
-pub async fn load(cx: &Context, text: &[u8]) -> Result<Source, CommandError> {
-    let source = Source::new(text);
+pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
+    let source = ScriptSource::new(text);
     check(cx, &source).await?;
     // Clients load their scripts again after every reconnect, which must not fail on a full node.
-    if cx.node().is_overweight.load(Ordering::Relaxed) && stored(cx, source.sha()).await?.is_none() {
-        return Err(CommandError::text(OVERWEIGHT));
+    if cx.node().is_over_limit.load(Ordering::Relaxed) && stored(cx, source.sha()).await?.is_none() {
+        return Err(CommandError::text(MAX_DATA_EXCEEDED));
     }
     let flushed_at = cx.shared().scripts.cache(cx.node()).flushed_at();
-    cx.outside().write(SCRIPTS_DB, source.sha().to_string().as_bytes(), Some(text), None).await?;
+    cx.outside_transaction().write(SCRIPTS_DB, source.sha().to_string().as_bytes(), Some(text), None).await?;
     cx.shared().scripts.cache(cx.node()).insert(&source, Provenance::Loaded, flushed_at);
     Ok(source)
 }
@@ -60,7 +60,7 @@ pub async fn load(cx: &Context, text: &[u8]) -> Result<Source, CommandError> {
 ///
 /// # Errors
 /// No node has it cached, and the stored scripts cannot be read.
-pub async fn find(cx: &Context, digits: &[u8]) -> Result<Option<Source>, CommandError> {
+pub async fn find(cx: &CommandContext, digits: &[u8]) -> Result<Option<ScriptSource>, CommandError> {
     let Some(sha) = Sha::parse(digits) else { return Ok(None) };
     match lookup(cx, sha) {
         Ok(source) => Ok(Some(source)),
@@ -69,12 +69,12 @@ pub async fn find(cx: &Context, digits: &[u8]) -> Result<Option<Source>, Command
 }
 
 /// The script from this node's cache, or else the time of the latest SCRIPT FLUSH.
-fn lookup(cx: &Context, sha: Sha) -> Result<Source, Hlc> {
+fn lookup(cx: &CommandContext, sha: Sha) -> Result<ScriptSource, Hlc> {
     let mut cache = cx.shared().scripts.cache(cx.node());
     cache.get(sha).ok_or(cache.flushed_at())
 }
 
-async fn fetch(cx: &Context, sha: Sha, flushed_at: Hlc) -> Result<Option<Source>, CommandError> {
+async fn fetch(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Result<Option<ScriptSource>, CommandError> {
     let (source, provenance) = match stored(cx, sha).await {
         Ok(Some(source)) => (source, Provenance::Loaded),
         missing => match cached_by_peer(cx, sha, flushed_at).await {
@@ -86,19 +86,19 @@ async fn fetch(cx: &Context, sha: Sha, flushed_at: Hlc) -> Result<Option<Source>
     Ok(Some(source))
 }
 
-async fn stored(cx: &Context, sha: Sha) -> Result<Option<Source>, CommandError> {
-    let cx = cx.outside();
+async fn stored(cx: &CommandContext, sha: Sha) -> Result<Option<ScriptSource>, CommandError> {
+    let cx = cx.outside_transaction();
     let record = cx.read(SCRIPTS_DB, sha.to_string().as_bytes()).await?;
-    Ok(record.view(cx.now()).and_then(View::text).map(|text| Source::new(&*text)))
+    Ok(record.view(cx.now()).and_then(ValueView::text).map(|text| ScriptSource::new(&*text)))
 }
 
-async fn cached_by_peer(cx: &Context, sha: Sha, flushed_at: Hlc) -> Option<Source> {
+async fn cached_by_peer(cx: &CommandContext, sha: Sha, flushed_at: Hlc) -> Option<ScriptSource> {
     let request = ScriptRequest::Fetch { sha, flushed_at };
-    let peers = errands::peers(cx.node()).into_iter();
+    let peers = rpc::peers(cx.node()).into_iter();
     let mut replies: FuturesUnordered<_> = peers.map(|node| request.send(cx.worker(), node)).collect();
     while let Some(reply) = replies.next().await {
         if let Some(text) = reply.filter(|text| Sha::of(text) == sha) {
-            return Some(Source::new(text));
+            return Some(ScriptSource::new(text));
         }
     }
     None

@@ -12,9 +12,9 @@ const READ_BYTES_MIN: usize = 4 << 10;
 /// What a connection's read buffer starts with.
 const READ_BYTES_START: usize = 16 << 10;
 /// An empty read buffer larger than this is given back.
-const READ_BYTES_KEPT: usize = 256 << 10;
+const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
 /// Once this part of a long request has arrived there is room made for all of it: to move it later would hold it twice.
-const ARRIVED_PART: usize = 8;
+const PREALLOCATE_DIVISOR: usize = 8;
 /// A connection holds this much input without drawing on the budget.
 const UNCOUNTED_INPUT_BYTES: usize = 1 << 20;
 
@@ -23,17 +23,17 @@ impl Session {
     ///
     /// # Errors
     /// The budget has too little left. The connection must not be read from.
-    pub(in crate::client) fn make_room(&mut self) -> Result<(), BudgetExhausted> {
-        let (room, counted) = (self.room(), self.counted_input_bytes());
+    pub(in crate::client) fn reserve_input(&mut self) -> Result<(), BudgetExhausted> {
+        let (needed_free_bytes, counted) = (self.needed_free_bytes(), self.counted_input_bytes());
         resize(&mut self.input_memory, counted)?;
         let buffer = &mut self.buffer;
-        if buffer.is_empty() && buffer.capacity() > READ_BYTES_KEPT {
+        if buffer.is_empty() && buffer.capacity() > IDLE_BUFFER_BYTES_MAX {
             *buffer = BytesMut::new();
         }
         if buffer.capacity() == 0 {
-            buffer.reserve(READ_BYTES_START.max(room));
-        } else if buffer.capacity() - buffer.len() < room {
-            buffer.reserve(room);
+            buffer.reserve(READ_BYTES_START.max(needed_free_bytes));
+        } else if buffer.capacity() - buffer.len() < needed_free_bytes {
+            buffer.reserve(needed_free_bytes);
         }
         Ok(())
     }
@@ -42,7 +42,7 @@ impl Session {
     pub(super) fn release_input(&mut self, now: MonoMicros) {
         if self.input_memory.bytes() > 0 {
             // A client that is still sending a long request is not idle.
-            self.entry.note_active(now);
+            self.entry.mark_active(now);
             self.input_memory.shrink(self.input_memory.bytes().saturating_sub(self.counted_input_bytes()));
         }
     }
@@ -50,9 +50,9 @@ impl Session {
     /// Drops all input, because the budget has no room for more. The connection closes after an error reply.
     pub(in crate::client) fn reject_input(&mut self) {
         self.ended = true;
-        (self.buffer, self.wanted) = (BytesMut::new(), 0);
+        (self.buffer, self.needed_bytes) = (BytesMut::new(), 0);
         let resp = self.settings.resp;
-        self.pipeline.immediate(|out| Writer::new(out, resp).error(OUT_OF_MEMORY));
+        self.pipeline.write_immediate(|out| Writer::new(out, resp).error(OUT_OF_MEMORY));
     }
 
     /// Whether its requests or replies draw on the budget.
@@ -61,15 +61,17 @@ impl Session {
     }
 
     /// The free space that the next read needs.
-    fn room(&self) -> usize {
+    fn needed_free_bytes(&self) -> usize {
         // An announced length alone must not take memory: before much has arrived there is room for as much again.
-        let arrived = self.buffer.len();
-        if self.wanted / ARRIVED_PART <= arrived { self.wanted } else { arrived }.max(READ_BYTES_MIN)
+        let received = self.buffer.len();
+        if self.needed_bytes / PREALLOCATE_DIVISOR <= received { self.needed_bytes } else { received }
+            .max(READ_BYTES_MIN)
     }
 
     fn counted_input_bytes(&self) -> usize {
-        let waiting = self.long.as_ref().map_or(0, |request| request.len());
+        let waiting = self.long_request.as_ref().map_or(0, |request| request.len());
         let queued = self.settings.multi.map_or(0, |multi| multi.bytes);
-        (self.buffer.len() + self.room() + waiting + queued).saturating_sub(UNCOUNTED_INPUT_BYTES)
+        (self.buffer.len() + self.needed_free_bytes() + waiting + queued)
+            .saturating_sub(UNCOUNTED_INPUT_BYTES)
     }
 }

@@ -5,8 +5,8 @@
 
 use gyre_protocol::{Args, Reply};
 
-use super::syntax::{self, Argument, Kind};
-use super::{Command, KeySpec, Place, introspect, lookup, top_level};
+use super::syntax::{self, Argument, ArgumentKind};
+use super::{Command, KeyLocation, KeySpec, introspect, lookup, top_level};
 
 /// `COMMAND DOCS [name …]`: a map from names to what the manual says; unknown names are left out.
 pub fn docs(names: Args<'_>) -> Reply {
@@ -23,16 +23,16 @@ pub fn docs(names: Args<'_>) -> Reply {
 
 /// The answer to `args`, which ask a container for `HELP`: lines.
 pub fn help(args: Args<'_>) -> Reply {
-    lookup(args.arg(0)).map_or(Reply::NullArray, help_of)
+    lookup(args.arg(0)).map_or(Reply::NullArray, container_help)
 }
 
-fn help_of(container: &Command) -> Reply {
+fn container_help(container: &Command) -> Reply {
     let mut lines = vec![format!(
         "{} <subcommand> [argument ...], where <subcommand> is one of:",
         container.name.to_ascii_uppercase()
     )];
-    let others = container.subcommands().iter().filter(|command| command.short_name() != "help");
-    for command in others {
+    let subcommands = container.subcommands().iter().filter(|command| command.short_name() != "help");
+    for command in subcommands {
         let name = command.short_name().to_ascii_uppercase();
         let arguments = syntax::display(&syntax::parse(command.arguments).unwrap_or_default());
         lines.push(format!("{name} {arguments}").trim_end().to_owned());
@@ -77,13 +77,14 @@ struct KeyCounter {
 impl KeyCounter {
     fn next(&mut self) -> usize {
         self.seen += 1;
-        let in_arguments = self.specs.iter().enumerate().filter(|(_, spec)| spec.place != Place::Data);
-        in_arguments.take(self.seen).last().map_or(0, |(index, _)| index)
+        let explicit_specs =
+            self.specs.iter().enumerate().filter(|(_, spec)| spec.location != KeyLocation::Derived);
+        explicit_specs.take(self.seen).last().map_or(0, |(index, _)| index)
     }
 
     /// The spec of the keys that a pattern makes out of data, if it does (SORT).
-    fn of_pattern(&self) -> Option<usize> {
-        self.specs.iter().position(|spec| spec.place == Place::Data)
+    fn pattern_spec_index(&self) -> Option<usize> {
+        self.specs.iter().position(|spec| spec.location == KeyLocation::Derived)
     }
 }
 
@@ -93,19 +94,19 @@ fn arguments(tree: &[Argument<'_>], keys: &mut KeyCounter) -> Reply {
 
 fn argument_map(argument: &Argument<'_>, keys: &mut KeyCounter) -> Reply {
     let kind = match &argument.kind {
-        Kind::Value(kind) => kind,
-        Kind::PureToken => "pure-token",
-        Kind::OneOf(_) => "oneof",
-        Kind::Block(_) => "block",
+        ArgumentKind::Value(kind) => kind,
+        ArgumentKind::PureToken => "pure-token",
+        ArgumentKind::OneOf(_) => "oneof",
+        ArgumentKind::Block(_) => "block",
     };
     let mut pairs =
         vec![("name", Reply::text(argument.name.to_ascii_lowercase())), ("type", Reply::text(kind))];
-    if matches!(argument.kind, Kind::Value(_) | Kind::PureToken) {
+    if matches!(argument.kind, ArgumentKind::Value(_) | ArgumentKind::PureToken) {
         pairs.push(("display_text", Reply::text(argument.name.to_ascii_lowercase())));
     }
     let key_spec = match kind {
         "key" => Some(keys.next()),
-        "pattern" => keys.of_pattern(),
+        "pattern" => keys.pattern_spec_index(),
         _ => None,
     };
     if let Some(index) = key_spec {
@@ -120,7 +121,7 @@ fn argument_map(argument: &Argument<'_>, keys: &mut KeyCounter) -> Reply {
     if !flags.is_empty() {
         pairs.push(("flags", Reply::Array(flags)));
     }
-    if let Kind::OneOf(children) | Kind::Block(children) = &argument.kind {
+    if let ArgumentKind::OneOf(children) | ArgumentKind::Block(children) = &argument.kind {
         pairs.push(("arguments", arguments(children, keys)));
     }
     Reply::map(pairs)
@@ -136,38 +137,53 @@ mod tests {
     /// The value of `key` in a map.
     fn field<'r>(reply: &'r Reply, key: &str) -> &'r Reply {
         let Reply::Map(pairs) = reply else { panic!("{reply:?} is not a map") };
-        &pairs.iter().find(|(name, _)| *name == Reply::text(key)).unwrap_or_else(|| panic!("no field {key}")).1
+        &pairs
+            .iter()
+            .find(|(name, _)| *name == Reply::text(key))
+            .unwrap_or_else(|| panic!("no field {key}"))
+            .1
     }
 
     #[test]
-    fn every_row_is_in_the_notation_and_fits_its_arity() {
+    fn every_command_syntax_parses_and_matches_its_arity() {
         for command in all() {
             let tree =
                 syntax::parse(command.arguments).unwrap_or_else(|| panic!("bad syntax of {}", command.name));
             let names = command.name.split('|').count();
-            let required: usize = tree.iter().filter(|argument| !argument.optional).map(least).sum();
+            let required: usize = tree.iter().filter(|argument| !argument.optional).map(min_arg_count).sum();
             if command.subcommands().is_empty() && command.name != "debug" {
-                assert!(command.accepts(names + required), "{}: {}", command.name, command.arguments);
+                assert!(
+                    command.accepts_arg_count(names + required),
+                    "{}: {}",
+                    command.name,
+                    command.arguments
+                );
             }
             if command.arity > 0 {
-                assert!(tree.iter().all(|a| !a.optional && !a.multiple), "{} has a fixed arity but optional arguments", command.name);
+                assert!(
+                    tree.iter().all(|a| !a.optional && !a.multiple),
+                    "{} has a fixed arity but optional arguments",
+                    command.name
+                );
             }
         }
     }
 
     /// Fewest words an argument takes.
-    fn least(argument: &syntax::Argument<'_>) -> usize {
-        let words = match &argument.kind {
-            syntax::Kind::PureToken => return 1,
-            syntax::Kind::Value(_) => 1,
-            syntax::Kind::OneOf(choices) => choices.iter().map(least).min().unwrap_or(0),
-            syntax::Kind::Block(items) => items.iter().filter(|item| !item.optional).map(least).sum(),
+    fn min_arg_count(argument: &syntax::Argument<'_>) -> usize {
+        let count = match &argument.kind {
+            syntax::ArgumentKind::PureToken => return 1,
+            syntax::ArgumentKind::Value(_) => 1,
+            syntax::ArgumentKind::OneOf(choices) => choices.iter().map(min_arg_count).min().unwrap_or(0),
+            syntax::ArgumentKind::Block(items) => {
+                items.iter().filter(|item| !item.optional).map(min_arg_count).sum()
+            }
         };
-        words + usize::from(argument.token.is_some())
+        count + usize::from(argument.token.is_some())
     }
 
     #[test]
-    fn docs_of_set_have_what_redis_cli_makes_hints_of() {
+    fn the_docs_of_set_have_the_fields_that_redis_cli_needs_for_hints() {
         let names: OwnedArgs = ["SET", "nosuch", "config|get"].into_iter().collect();
         let reply = docs(names.args());
         let Reply::Map(entries) = &reply else { panic!("expected a map") };

@@ -2,50 +2,50 @@
 
 /// Some of the words there are for one of these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Words {
+pub struct FlagSet {
     /// A bit for each of those below.
     bits: u32,
-    /// All there are, in the order in which `COMMAND` prints them.
-    known: &'static [&'static str],
+    /// All there are, in the order in which `COMMAND_REQUEST` prints them.
+    names: &'static [&'static str],
 }
 
-impl Words {
+impl FlagSet {
     /// Those that `text` has, separated by spaces. A row with an unknown word does not compile.
     #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
-    const fn of(text: &str, known: &'static [&'static str]) -> Words {
+    const fn parse(text: &str, names: &'static [&'static str]) -> FlagSet {
         let (mut rest, mut bits, mut index) = (text.as_bytes(), 0, 0);
         while !rest.is_empty() {
-            assert!(index < known.len(), "unknown flag name");
-            match rest.split_at_checked(known[index].len()) {
-                Some((word, after @ ([] | [b' ', ..])))
-                    if word.eq_ignore_ascii_case(known[index].as_bytes()) =>
+            assert!(index < names.len(), "unknown flag name");
+            match rest.split_at_checked(names[index].len()) {
+                Some((name, after @ ([] | [b' ', ..])))
+                    if name.eq_ignore_ascii_case(names[index].as_bytes()) =>
                 {
                     (rest, bits, index) = (after.trim_ascii_start(), bits | 1 << index, 0);
                 }
                 _ => index += 1,
             }
         }
-        Words { bits, known }
+        FlagSet { bits, names }
     }
 
     #[inline]
-    pub fn has(self, word: &str) -> bool {
-        self.iter().any(|own| own == word)
+    pub fn contains(self, name: &str) -> bool {
+        self.iter().any(|flag| flag == name)
     }
 
     pub fn iter(self) -> impl Iterator<Item = &'static str> {
         let mut bits = self.bits;
         std::iter::from_fn(move || {
-            let word = self.known.get(bits.trailing_zeros() as usize)?;
+            let name = self.names.get(bits.trailing_zeros() as usize)?;
             bits &= bits - 1;
-            Some(*word)
+            Some(*name)
         })
     }
 }
 
 /// What a command is.
-pub(super) const fn flags(text: &'static str) -> Words {
-    let known = &[
+pub(super) const fn flags(text: &'static str) -> FlagSet {
+    let names = &[
         "write",
         "readonly",
         "denyoom",
@@ -66,7 +66,7 @@ pub(super) const fn flags(text: &'static str) -> Words {
         "movablekeys",
         "allow_busy",
     ];
-    Words::of(text, known)
+    FlagSet::parse(text, names)
 }
 
 /// All ACL categories.
@@ -95,14 +95,14 @@ pub(super) const CATEGORIES: &[&str] = &[
 ];
 
 /// ACL categories of a command.
-pub(super) const fn categories(text: &'static str) -> Words {
-    Words::of(text, CATEGORIES)
+pub(super) const fn categories(text: &'static str) -> FlagSet {
+    FlagSet::parse(text, CATEGORIES)
 }
 
 /// What a command does to the keys of one [`super::KeySpec`]: reads (`RO`), changes (`RW`), overwrites (`OW`) or removes
 /// (`RM`) them; and what becomes of the data.
-pub(super) const fn key_flags(text: &'static str) -> Words {
-    let known = &[
+pub(super) const fn key_flags(text: &'static str) -> FlagSet {
+    let names = &[
         "RO",
         "RW",
         "OW",
@@ -115,5 +115,5 @@ pub(super) const fn key_flags(text: &'static str) -> Words {
         "incomplete",
         "variable_flags",
     ];
-    Words::of(text, known)
+    FlagSet::parse(text, names)
 }

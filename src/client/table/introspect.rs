@@ -1,16 +1,16 @@
-//! What `COMMAND` and its subcommands answer, in the shape of Redis 7.2.
+//! What `COMMAND_REQUEST` and its subcommands answer, in the shape of Redis 7.2.
 
 use gyre_collections::glob;
 use gyre_protocol::{Args, Reply};
 
-use super::flags::{Words, key_flags};
-use super::{Command, KeySpec, Place, all, in_category, lookup, resolve, top_level};
+use super::flags::{FlagSet, key_flags};
+use super::{Command, KeyLocation, KeySpec, all, in_category, lookup, resolve, top_level};
 
 /// The most names in one `COMMAND INFO` or `COMMAND DOCS`: more than there are commands. Each adds kilobytes to the reply.
 pub(super) const NAMES_MAX: usize = 1_024;
 pub(super) const TOO_MANY_NAMES: &str = "ERR too many command names: the limit is 1024";
 
-/// `COMMAND`.
+/// `COMMAND_REQUEST`.
 pub fn commands() -> Reply {
     Reply::Array(top_level().map(info).collect())
 }
@@ -45,11 +45,11 @@ fn info(command: &Command) -> Reply {
     let category = |name: &str| Reply::simple(format!("@{name}"));
     Reply::Array(vec![
         Reply::text(command.name),
-        number(command.arity),
+        integer_reply(command.arity),
         Reply::Set(command.flags.iter().map(Reply::simple).collect()),
-        number(first),
-        number(last),
-        number(step),
+        integer_reply(first),
+        integer_reply(last),
+        integer_reply(step),
         Reply::Set(command.categories().map(category).collect()),
         Reply::Array(command.tips.iter().map(|tip| Reply::text(*tip)).collect()),
         Reply::Array(command.keys.iter().map(key_spec).collect()),
@@ -60,14 +60,14 @@ fn info(command: &Command) -> Reply {
 /// First key, last key and step, as before key specs, which say more. The ranges of the table touch each other.
 fn legacy_range(specs: &[KeySpec]) -> (isize, isize, isize) {
     let position = |index: usize| isize::try_from(index).unwrap_or(0);
-    let mut whole = (0, 0, 0);
+    let mut combined = (0, 0, 0);
     for spec in specs {
-        if let Place::Range { begin, last, step } = spec.place {
-            let first = if whole.0 == 0 { position(begin) } else { whole.0 };
-            whole = (first, if last < 0 { last } else { position(begin) + last }, position(step));
+        if let KeyLocation::Range { start, last, step } = spec.location {
+            let first = if combined.0 == 0 { position(start) } else { combined.0 };
+            combined = (first, if last < 0 { last } else { position(start) + last }, position(step));
         }
     }
-    whole
+    combined
 }
 
 fn key_spec(spec: &KeySpec) -> Reply {
@@ -77,29 +77,31 @@ fn key_spec(spec: &KeySpec) -> Reply {
     let index = |index: usize| typed("index", vec![("index", Reply::count(index))]);
     let range_of = |last: isize, step: usize, limit: i64| {
         let fields = vec![
-            ("lastkey", number(last)),
+            ("lastkey", integer_reply(last)),
             ("keystep", Reply::count(step)),
             ("limit", Reply::Integer(limit)),
         ];
         typed("range", fields)
     };
     let range = |last, step| range_of(last, step, 0);
-    let (begin_search, find_keys) = match spec.place {
-        Place::Range { begin, last, step } => (index(begin), range(last, step)),
-        Place::Counted { count } => {
+    let (begin_search, find_keys) = match spec.location {
+        KeyLocation::Range { start, last, step } => (index(start), range(last, step)),
+        KeyLocation::Counted { count } => {
             let fields = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
             let fields = fields.map(|(name, value)| (name, Reply::Integer(value)));
             (index(count), typed("keynum", fields.into()))
         }
-        Place::Behind { word, from } => {
-            let fields = vec![("keyword", Reply::text(word)), ("startfrom", Reply::count(from))];
+        KeyLocation::AfterKeyword { keyword, from } => {
+            let fields = vec![("keyword", Reply::text(keyword)), ("startfrom", Reply::count(from))];
             (typed("keyword", fields), range(0, 1))
         }
-        Place::FirstHalf { word, from } => {
-            let fields = vec![("keyword", Reply::text(word)), ("startfrom", Reply::count(from))];
+        KeyLocation::FirstHalfAfterKeyword { keyword, from } => {
+            let fields = vec![("keyword", Reply::text(keyword)), ("startfrom", Reply::count(from))];
             (typed("keyword", fields), range_of(-1, 1, 2))
         }
-        Place::Anywhere { .. } | Place::Data => (typed("unknown", Vec::new()), typed("unknown", Vec::new())),
+        KeyLocation::AfterKeywordAnywhere { .. } | KeyLocation::Derived => {
+            (typed("unknown", Vec::new()), typed("unknown", Vec::new()))
+        }
     };
     Reply::map([
         ("flags", Reply::Set(spec.flags.iter().map(Reply::simple).collect())),
@@ -110,33 +112,35 @@ fn key_spec(spec: &KeySpec) -> Reply {
 
 /// `COMMAND LIST [FILTERBY MODULE name | ACLCAT category | PATTERN pattern]`.
 pub fn list(args: Args<'_>) -> Reply {
-    let is = |index: usize, word: &[u8]| args.arg(index).eq_ignore_ascii_case(word);
-    let wanted = args.arg(2);
-    let chosen: Vec<&Command> = match args.len() {
+    let is_keyword = |index: usize, keyword: &[u8]| args.arg(index).eq_ignore_ascii_case(keyword);
+    let filter_value = args.arg(2);
+    let matching: Vec<&Command> = match args.len() {
         0 => all().iter().collect(),
-        3 if is(0, b"FILTERBY") && is(1, b"MODULE") => Vec::new(),
-        3 if is(0, b"FILTERBY") && is(1, b"ACLCAT") => in_category(wanted).into_iter().flatten().collect(),
-        3 if is(0, b"FILTERBY") && is(1, b"PATTERN") => {
-            if let Err(error) = glob::check(wanted) {
+        3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"MODULE") => Vec::new(),
+        3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"ACLCAT") => {
+            in_category(filter_value).into_iter().flatten().collect()
+        }
+        3 if is_keyword(0, b"FILTERBY") && is_keyword(1, b"PATTERN") => {
+            if let Err(error) = glob::check(filter_value) {
                 return Reply::Error(error.0);
             }
-            let pattern = wanted.to_ascii_lowercase();
+            let pattern = filter_value.to_ascii_lowercase();
             all().iter().filter(|command| glob::matches(&pattern, command.name.as_bytes())).collect()
         }
         _ => return Reply::error("ERR syntax error"),
     };
-    Reply::Set(chosen.into_iter().map(|command| Reply::text(command.name)).collect())
+    Reply::Set(matching.into_iter().map(|command| Reply::text(command.name)).collect())
 }
 
 /// The command or subcommand that `args` name, however many they are.
-pub fn named(args: Args<'_>) -> Option<&'static Command> {
+pub fn find_by_args(args: Args<'_>) -> Option<&'static Command> {
     let command = lookup(args.arg(0))?;
     if command.has_subcommands() && args.len() > 1 { command.subcommand(args.arg(1)) } else { Some(command) }
 }
 
 /// `COMMAND GETKEYS` and `GETKEYSANDFLAGS` of the request `args`.
 pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
-    let Some(command) = named(args) else {
+    let Some(command) = find_by_args(args) else {
         return Reply::error("ERR Invalid command specified");
     };
     if command.keys.is_empty() {
@@ -145,7 +149,7 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
     if resolve(args).is_err() {
         return Reply::error("ERR Invalid number of arguments specified for command");
     }
-    let keys = command.used_keys(args).map(|(index, flags)| {
+    let keys = command.keys_with_access(args).map(|(index, flags)| {
         let key = Reply::bulk(args.arg(index));
         if with_flags {
             Reply::Array(vec![key, Reply::Set(flags.iter().map(Reply::simple).collect())])
@@ -158,33 +162,33 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
 
 impl Command {
     /// As [`Command::keys`], with what exactly the request does to them.
-    pub fn used_keys<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, Words)> + use<'a> {
+    pub fn keys_with_access<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys(args).map(move |(index, flags)| {
-            (index, if flags.has("variable_flags") { variable_flags(args) } else { flags })
+            (index, if flags.contains("variable_flags") { variable_flags(args) } else { flags })
         })
     }
 }
 
 /// What the request `args` of SET or BITFIELD does to its key. (No others of the table have variable flags.)
-fn variable_flags(args: Args<'_>) -> Words {
-    let is_get = |word: &[u8]| word.eq_ignore_ascii_case(b"GET");
+fn variable_flags(args: Args<'_>) -> FlagSet {
+    let is_get = |token: &[u8]| token.eq_ignore_ascii_case(b"GET");
     if args.arg(0).eq_ignore_ascii_case(b"SET") {
         let is_reading = args.from(3).iter().any(is_get);
         return key_flags(if is_reading { "RW access update" } else { "OW update" });
     }
-    let mut words = args.from(2).iter();
-    while let Some(word) = words.next() {
-        let operands = match words.len() {
-            2.. if is_get(word) => 2,
-            1.. if word.eq_ignore_ascii_case(b"OVERFLOW") => 1,
+    let mut rest = args.from(2).iter();
+    while let Some(token) = rest.next() {
+        let operands = match rest.len() {
+            2.. if is_get(token) => 2,
+            1.. if token.eq_ignore_ascii_case(b"OVERFLOW") => 1,
             _ => return key_flags("RW access update"),
         };
-        words.nth(operands - 1);
+        rest.nth(operands - 1);
     }
     key_flags("RO access")
 }
 
-fn number(value: isize) -> Reply {
+fn integer_reply(value: isize) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
@@ -194,8 +198,8 @@ mod tests {
 
     use super::*;
 
-    fn ask(words: &[&str]) -> Reply {
-        let owned: OwnedArgs = words.iter().collect();
+    fn call(tokens: &[&str]) -> Reply {
+        let owned: OwnedArgs = tokens.iter().collect();
         let args = owned.args();
         match resolve(args).expect("a known command").short_name() {
             "command" => commands(),
@@ -208,8 +212,10 @@ mod tests {
         }
     }
 
-    fn texts(reply: &Reply) -> Vec<String> {
-        let (Reply::Array(items) | Reply::Set(items)) = reply else { panic!("{reply:?} is not an array or set") };
+    fn bulk_strings(reply: &Reply) -> Vec<String> {
+        let (Reply::Array(items) | Reply::Set(items)) = reply else {
+            panic!("{reply:?} is not an array or set")
+        };
         let text = |item: &Reply| match item {
             Reply::Bulk(bytes) => String::from_utf8(bytes.clone()).unwrap(),
             other => panic!("{other:?} is not a bulk string"),
@@ -219,14 +225,14 @@ mod tests {
 
     #[test]
     fn command_and_its_count_cover_the_table() {
-        let Reply::Array(rows) = ask(&["COMMAND"]) else { panic!("expected an array") };
-        assert_eq!(ask(&["COMMAND", "COUNT"]), Reply::count(rows.len()));
+        let Reply::Array(rows) = call(&["COMMAND"]) else { panic!("expected an array") };
+        assert_eq!(call(&["COMMAND", "COUNT"]), Reply::count(rows.len()));
         assert_eq!(rows.len(), top_level().count());
     }
 
     #[test]
     fn info_has_the_ten_fields_of_redis() {
-        let Reply::Array(rows) = ask(&["COMMAND", "INFO", "get", "nosuch", "BITOP"]) else {
+        let Reply::Array(rows) = call(&["COMMAND", "INFO", "get", "nosuch", "BITOP"]) else {
             panic!("expected an array")
         };
         assert_eq!(rows[1], Reply::Null);
@@ -240,43 +246,52 @@ mod tests {
 
     #[test]
     fn list_filters_by_category_pattern_and_module() {
-        assert_eq!(texts(&ask(&["COMMAND", "LIST"])).len(), all().len());
-        let strings = texts(&ask(&["command", "list", "filterby", "aclcat", "string"]));
+        assert_eq!(bulk_strings(&call(&["COMMAND", "LIST"])).len(), all().len());
+        let strings = bulk_strings(&call(&["command", "list", "filterby", "aclcat", "string"]));
         assert!(strings.contains(&"set".to_owned()) && !strings.contains(&"del".to_owned()));
-        assert_eq!(texts(&ask(&["COMMAND", "LIST", "FILTERBY", "PATTERN", "CONFIG|RE*"])).len(), 2);
-        assert!(texts(&ask(&["COMMAND", "LIST", "FILTERBY", "MODULE", "json"])).is_empty());
-        assert_eq!(ask(&["COMMAND", "LIST", "FILTERBY", "x"]), Reply::error("ERR syntax error"));
+        assert_eq!(bulk_strings(&call(&["COMMAND", "LIST", "FILTERBY", "PATTERN", "CONFIG|RE*"])).len(), 2);
+        assert!(bulk_strings(&call(&["COMMAND", "LIST", "FILTERBY", "MODULE", "json"])).is_empty());
+        assert_eq!(call(&["COMMAND", "LIST", "FILTERBY", "x"]), Reply::error("ERR syntax error"));
     }
 
     #[test]
-    fn keys_of_a_request_are_found() {
-        assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "MSET", "a", "1", "b", "2"])), ["a", "b"]);
-        assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "bitop", "and", "d", "x", "y"])), ["d", "x", "y"]);
-        assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "object", "encoding", "k"])), ["k"]);
-        assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "lcs", "k", "l", "LEN"])), ["k", "l"]);
-        assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "zunionstore", "d", "2", "a", "b"])), ["d", "a", "b"]);
-        assert_eq!(texts(&ask(&["COMMAND", "GETKEYS", "sort", "k", "BY", "w_*", "STORE", "d"])), ["k", "d"]);
-        let Reply::Array(items) = ask(&["COMMAND", "GETKEYSANDFLAGS", "COPY", "a", "b"]) else {
+    fn getkeys_finds_the_keys_of_a_request() {
+        assert_eq!(bulk_strings(&call(&["COMMAND", "GETKEYS", "MSET", "a", "1", "b", "2"])), ["a", "b"]);
+        assert_eq!(
+            bulk_strings(&call(&["COMMAND", "GETKEYS", "bitop", "and", "d", "x", "y"])),
+            ["d", "x", "y"]
+        );
+        assert_eq!(bulk_strings(&call(&["COMMAND", "GETKEYS", "object", "encoding", "k"])), ["k"]);
+        assert_eq!(bulk_strings(&call(&["COMMAND", "GETKEYS", "lcs", "k", "l", "LEN"])), ["k", "l"]);
+        assert_eq!(
+            bulk_strings(&call(&["COMMAND", "GETKEYS", "zunionstore", "d", "2", "a", "b"])),
+            ["d", "a", "b"]
+        );
+        assert_eq!(
+            bulk_strings(&call(&["COMMAND", "GETKEYS", "sort", "k", "BY", "w_*", "STORE", "d"])),
+            ["k", "d"]
+        );
+        let Reply::Array(items) = call(&["COMMAND", "GETKEYSANDFLAGS", "COPY", "a", "b"]) else {
             panic!("expected an array")
         };
         let flags =
-            |words: &[&'static str]| Reply::Set(words.iter().map(|word| Reply::simple(*word)).collect());
+            |tokens: &[&'static str]| Reply::Set(tokens.iter().map(|token| Reply::simple(*token)).collect());
         assert_eq!(items[0], Reply::Array(vec![Reply::bulk("a"), flags(&["RO", "access"])]));
         assert_eq!(items[1], Reply::Array(vec![Reply::bulk("b"), flags(&["OW", "update"])]));
         for (options, expected) in [("EX 5", &["OW", "update"][..]), ("NX get", &["RW", "access", "update"])]
         {
-            let words: Vec<&str> =
+            let tokens: Vec<&str> =
                 "COMMAND GETKEYSANDFLAGS SET a b".split(' ').chain(options.split(' ')).collect();
             assert_eq!(
-                ask(&words),
+                call(&tokens),
                 Reply::Array(vec![Reply::Array(vec![Reply::bulk("a"), flags(expected)])])
             );
         }
     }
 
     #[test]
-    fn requests_without_keys_are_refused_in_the_words_of_redis() {
-        let error = |words: &[&str]| ask(&[&["COMMAND", "GETKEYS"], words].concat());
+    fn getkeys_rejects_invalid_requests_with_the_same_errors_as_redis() {
+        let error = |tokens: &[&str]| call(&[&["COMMAND", "GETKEYS"], tokens].concat());
         assert_eq!(error(&["nosuch", "a"]), Reply::error("ERR Invalid command specified"));
         assert_eq!(error(&["ping"]), Reply::error("ERR The command has no key arguments"));
         assert_eq!(error(&["get"]), Reply::error("ERR Invalid number of arguments specified for command"));

@@ -2,62 +2,62 @@
 
 use gyre_protocol::{Args, integer};
 
-use super::flags::{Words, key_flags};
-use crate::client::commands::words::is;
+use super::flags::{FlagSet, key_flags};
+use crate::client::commands::args::is;
 
 /// One run of keys among the arguments, and what the command does to them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpec {
-    pub place: Place,
-    pub flags: Words,
+    pub location: KeyLocation,
+    pub flags: FlagSet,
 }
 
 /// Where keys stand. Indexes count from the command's name, which is 0; a subcommand's is 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
-    /// From `begin` to the last key: so many arguments behind the first, or, when negative, -1 the last argument of
+pub enum KeyLocation {
+    /// From `start` to the last key: so many arguments behind the first, or, when negative, -1 the last argument of
     /// all, …; `step` from one to the next.
-    Range { begin: usize, last: isize, step: usize },
+    Range { start: usize, last: isize, step: usize },
     /// Behind the argument `count`, which says how many there are.
     Counted { count: usize },
     /// One, behind a word at `from` or later.
-    Behind { word: &'static str, from: usize },
+    AfterKeyword { keyword: &'static str, from: usize },
     /// One, behind a word among options that may be anything. Redis calls the place unknown.
-    Anywhere { word: &'static str },
+    AfterKeywordAnywhere { keyword: &'static str },
     /// Behind a word at `from` or later the first half of all arguments: each has one in the second half.
-    FirstHalf { word: &'static str, from: usize },
+    FirstHalfAfterKeyword { keyword: &'static str, from: usize },
     /// Not among the arguments: data says what they are called.
-    Data,
+    Derived,
 }
 
 impl KeySpec {
     /// Indexes of the keys in a request; none when it is too short.
     pub fn indexes(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
-        let (begin, end, step) = match self.place {
-            Place::Range { begin, last, step } => {
+        let (start, end, step) = match self.location {
+            KeyLocation::Range { start, last, step } => {
                 let last = match usize::try_from(last) {
-                    Ok(last) => Some(begin.saturating_add(last)).filter(|last| *last < args.len()),
+                    Ok(last) => Some(start.saturating_add(last)).filter(|last| *last < args.len()),
                     Err(_) => args.len().checked_sub(last.unsigned_abs()),
                 };
-                (begin, last.map_or(0, |last| last + 1), step)
+                (start, last.map_or(0, |last| last + 1), step)
             }
-            Place::Counted { count } => {
+            KeyLocation::Counted { count } => {
                 let keys = integer(args.arg(count)).and_then(|keys| usize::try_from(keys).ok()).unwrap_or(0);
                 let end = (count + 1).saturating_add(keys);
                 (count + 1, if end <= args.len() { end } else { 0 }, 1)
             }
-            Place::Behind { word, from } => behind(args, word, from),
-            Place::Anywhere { word } => behind(args, word, 2),
-            Place::FirstHalf { word, .. } => {
+            KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
+            KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
+            KeyLocation::FirstHalfAfterKeyword { keyword, .. } => {
                 // GROUP need not be the first option of XREADGROUP, although Redis starts its search behind it.
-                let found = options(args, 1).find(|index| is(args.arg(*index), word));
+                let found = options(args, 1).find(|index| is(args.arg(*index), keyword));
                 let first = found.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
             }
-            Place::Data => (0, 0, 1),
+            KeyLocation::Derived => (0, 0, 1),
         };
         // An end before the beginning: no keys.
-        (begin..end).step_by(step.max(1))
+        (start..end).step_by(step.max(1))
     }
 }
 
@@ -84,41 +84,41 @@ fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     std::iter::successors(Some(from), next).take_while(move |index| *index < args.len())
 }
 
-/// The operand of the last option `word`, as a range with its step.
-fn behind(args: Args<'_>, word: &str, from: usize) -> (usize, usize, usize) {
+/// The operand of the last option `keyword`, as a range with its step.
+fn key_range_after(args: Args<'_>, keyword: &str, from: usize) -> (usize, usize, usize) {
     let found =
-        options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), word)).last();
+        options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), keyword)).last();
     found.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
 }
 
-/// A row's way to say [`Place::Range`]; `flags` as words.
-pub(super) const fn keys(begin: usize, last: isize, step: usize, flags: &'static str) -> KeySpec {
-    KeySpec { place: Place::Range { begin, last, step }, flags: key_flags(flags) }
+/// A row's way to say [`KeyLocation::Range`]; `flags` as words.
+pub(super) const fn keys(start: usize, last: isize, step: usize, flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::Range { start, last, step }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`Place::Counted`].
+/// A row's way to say [`KeyLocation::Counted`].
 pub(super) const fn counted_keys(count: usize, flags: &'static str) -> KeySpec {
-    KeySpec { place: Place::Counted { count }, flags: key_flags(flags) }
+    KeySpec { location: KeyLocation::Counted { count }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`Place::Behind`].
-pub(super) const fn key_behind(word: &'static str, from: usize, flags: &'static str) -> KeySpec {
-    KeySpec { place: Place::Behind { word, from }, flags: key_flags(flags) }
+/// A row's way to say [`KeyLocation::AfterKeyword`].
+pub(super) const fn key_after(keyword: &'static str, from: usize, flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::AfterKeyword { keyword, from }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`Place::Anywhere`].
-pub(super) const fn key_anywhere_behind(word: &'static str, flags: &'static str) -> KeySpec {
-    KeySpec { place: Place::Anywhere { word }, flags: key_flags(flags) }
+/// A row's way to say [`KeyLocation::AfterKeywordAnywhere`].
+pub(super) const fn key_anywhere_after(keyword: &'static str, flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::AfterKeywordAnywhere { keyword }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`Place::FirstHalf`].
-pub(super) const fn half_behind(word: &'static str, from: usize, flags: &'static str) -> KeySpec {
-    KeySpec { place: Place::FirstHalf { word, from }, flags: key_flags(flags) }
+/// A row's way to say [`KeyLocation::FirstHalfAfterKeyword`].
+pub(super) const fn first_half_after(keyword: &'static str, from: usize, flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::FirstHalfAfterKeyword { keyword, from }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`Place::Data`].
-pub(super) const fn keys_of_data(flags: &'static str) -> KeySpec {
-    KeySpec { place: Place::Data, flags: key_flags(flags) }
+/// A row's way to say [`KeyLocation::Derived`].
+pub(super) const fn derived_keys(flags: &'static str) -> KeySpec {
+    KeySpec { location: KeyLocation::Derived, flags: key_flags(flags) }
 }
 
 #[cfg(test)]
@@ -126,7 +126,7 @@ mod tests {
     use gyre_protocol::OwnedArgs;
     use gyre_storage::{Record, UnixMillis};
 
-    use super::{KeySpec, counted_keys, half_behind, key_anywhere_behind, key_behind, keys, keys_of_data};
+    use super::{KeySpec, counted_keys, derived_keys, first_half_after, key_after, key_anywhere_after, keys};
 
     fn indexes(spec: KeySpec, arguments: usize) -> Vec<usize> {
         let args: OwnedArgs = vec!["x"; arguments].into_iter().collect();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_says_how_many_keys_follow() {
+    fn numkeys_determines_how_many_keys_follow() {
         assert_eq!(indexes_of(counted_keys(1, "RO"), "ZUNION 2 a b WITHSCORES"), [2, 3]);
         assert_eq!(indexes_of(counted_keys(2, "RO"), "ZUNIONSTORE d 1 a"), [3]);
         for count in ["0", "2", "-1", "x", "9223372036854775807"] {
@@ -164,8 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn streams_come_before_their_ids() {
-        let streams = half_behind("STREAMS", 1, "RO");
+    fn stream_keys_precede_their_ids() {
+        let streams = first_half_after("STREAMS", 1, "RO");
         assert_eq!(indexes_of(streams, "XREAD COUNT 2 streams a b 0 0"), [4, 5]);
         assert_eq!(indexes_of(streams, "XREAD STREAMS a 0 0"), [2]);
         assert!(
@@ -175,19 +175,20 @@ mod tests {
     }
 
     #[test]
-    fn the_arguments_of_sort_are_not_taken_for_options() {
-        let store = key_anywhere_behind("STORE", "OW");
+    fn the_operands_of_sort_are_not_mistaken_for_options() {
+        let store = key_anywhere_after("STORE", "OW");
         assert_eq!(indexes_of(store, "SORT k BY store STORE a store d"), [7]);
         assert_eq!(indexes_of(store, "SORT k STORE d BY STORE GET STORE LIMIT 0 STORE"), [3]);
         assert!(indexes_of(store, "SORT k GET STORE d").is_empty());
     }
 
-    /// Every request that consists of `start` and up to `count_max` of `words`.
-    fn requests(start: &str, words: &[&str], count_max: usize) -> Vec<String> {
+    /// Every request that consists of `start` and up to `count_max` of `tokens`.
+    fn requests(start: &str, tokens: &[&str], count_max: usize) -> Vec<String> {
         let (mut all, mut longest) = (Vec::new(), vec![start.to_owned()]);
         for _ in 0..count_max {
-            let longer =
-                |request: &String| words.iter().map(|word| format!("{request} {word}")).collect::<Vec<_>>();
+            let longer = |request: &String| {
+                tokens.iter().map(|token| format!("{request} {token}")).collect::<Vec<_>>()
+            };
             longest = longest.iter().flat_map(longer).collect();
             all.extend_from_slice(&longest);
         }
@@ -198,10 +199,10 @@ mod tests {
     fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
         let mut valid = 0;
         for request in requests {
-            let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-            let Some(accessed) = accessed(&words) else { continue };
-            let args: OwnedArgs = words.iter().collect();
-            let keys = crate::client::jobs::keys_of(&args);
+            let tokens: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+            let Some(accessed) = accessed(&tokens) else { continue };
+            let args: OwnedArgs = tokens.iter().collect();
+            let keys = crate::client::transaction_request::keys_of(&args);
             assert!(accessed.iter().all(|key| keys.contains(&&key[..])), "{request}");
             valid += 1;
         }
@@ -210,41 +211,46 @@ mod tests {
 
     #[test]
     fn no_operand_that_is_named_like_a_keyword_hides_a_key() {
-        use gyre_collections::stream::Reading;
-        use gyre_collections::{Sorting, find_many};
+        use gyre_collections::stream::StreamReadRequest;
+        use gyre_collections::{SortOptions, find_multi_key};
 
-        let words = ["group", "streams", "noack", "count", "1"];
-        assert_all_keys_are_found(&requests("xreadgroup", &words, 7), |words| {
+        let tokens = ["group", "streams", "noack", "count", "1"];
+        assert_all_keys_are_found(&requests("xreadgroup", &tokens, 7), |tokens| {
             Some(
-                Reading::parse(&words[1..], true).ok()?.streams.iter().map(|(key, _)| key.to_vec()).collect(),
+                StreamReadRequest::parse(&tokens[1..], true)
+                    .ok()?
+                    .streams
+                    .iter()
+                    .map(|(key, _)| key.to_vec())
+                    .collect(),
             )
         });
         assert_all_keys_are_found(
             &requests("sort k", &["store", "by", "get", "limit", "alpha", "1"], 5),
-            |words| Some(vec![Sorting::parse(&words[2..], true).ok()?.store?]),
+            |tokens| Some(vec![SortOptions::parse(&tokens[2..], true).ok()?.store?]),
         );
         for start in ["georadius k 1 1 1 m", "georadiusbymember k store 1 m"] {
             assert_all_keys_are_found(
                 &requests(start, &["store", "storedist", "count", "asc", "1"], 5),
-                |words| {
-                    let command = find_many(words[0])?;
+                |tokens| {
+                    let command = find_multi_key(tokens[0])?;
                     (command.run)(
-                        &[crate::client::commands::elements::drafted(&Record::ABSENT, UnixMillis(1))],
-                        &words[1..],
+                        &[crate::client::commands::elements::collection_of(&Record::ABSENT, UnixMillis(1))],
+                        &tokens[1..],
                     )
                     .ok()?;
-                    Some(vec![words[1 + (command.keys)(&words[1..]).ok()?.destination?].to_vec()])
+                    Some(vec![tokens[1 + (command.keys)(&tokens[1..]).ok()?.destination?].to_vec()])
                 },
             );
         }
     }
 
     #[test]
-    fn a_word_stands_before_its_key() {
-        let store = key_behind("STORE", 2, "OW");
+    fn a_key_is_found_after_its_keyword() {
+        let store = key_after("STORE", 2, "OW");
         assert_eq!(indexes_of(store, "SORT k ALPHA store d"), [4]);
         assert_eq!(indexes_of(store, "SORT k STORE store"), [3]);
         assert!(indexes_of(store, "SORT store k STORE").is_empty());
-        assert!(indexes_of(keys_of_data("RO"), "SORT k BY w_*").is_empty());
+        assert!(indexes_of(derived_keys("RO"), "SORT k BY w_*").is_empty());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A new command is a row in [`rows`], a function in [`crate::client::commands`] and its test; the test in `page.rs` then
 //! says what to put into docs/commands.md. [`resolve`] finds the row of a request and checks its arity; [`introspect`] and
-//! [`docs`] answer `COMMAND` from the rows.
+//! [`docs`] answer `COMMAND_REQUEST` from the rows.
 
 pub mod docs;
 mod flags;
@@ -10,15 +10,15 @@ pub mod introspect;
 mod key_spec;
 #[cfg(test)]
 mod page;
-mod refusals;
 mod resolve;
 mod rows;
 mod syntax;
 #[cfg(test)]
 mod tests;
+mod unsupported;
 
-pub use introspect::{by_full_name, named};
-pub use resolve::{EXEC_REFUSED, resolve, wrong_arity};
+pub use introspect::{by_full_name, find_by_args};
+pub use resolve::{EXEC_ABORT_PREFIX, resolve, wrong_arity};
 
 use std::sync::LazyLock;
 
@@ -26,25 +26,25 @@ use futures_util::future::LocalBoxFuture;
 use gyre_protocol::Args;
 use hashbrown::HashMap;
 
-pub use self::flags::Words;
+pub use self::flags::FlagSet;
 
 use self::flags::{CATEGORIES, categories, flags};
 use self::key_spec::{
-    KeySpec, Place, counted_keys, half_behind, key_anywhere_behind, key_behind, keys, keys_of_data,
+    KeyLocation, KeySpec, counted_keys, derived_keys, first_half_after, key_after, key_anywhere_after, keys,
 };
-use crate::client::commands::{Answer, Arguments, Context, Immediate};
-use crate::client::hot::Request;
-use crate::client::session::Taken;
+use crate::client::commands::{Arguments, CommandContext, CommandResult, ImmediateContext};
+use crate::client::fast_path::FastPathRequest;
+use crate::client::session::Dispatch;
 
 /// What runs a command whose arity is checked.
 #[derive(Clone, Copy)]
-pub enum Run {
+pub enum Handler {
     /// Nothing: only its subcommands are run.
     Subcommands,
     /// Answers where the request is parsed. Reads or changes the connection or this node, and asks no replica.
-    AtOnce(fn(&mut Immediate<'_>, Args<'_>) -> Answer),
+    Immediate(fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult),
     /// A task of the worker, which may wait for replicas.
-    Task(for<'a> fn(&'a Context, &'a Arguments) -> LocalBoxFuture<'a, Answer>),
+    Task(for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>),
 }
 
 /// One row of the table.
@@ -52,22 +52,22 @@ pub enum Run {
 pub struct Command {
     /// In lower case; a subcommand with its container: `config|get`.
     pub name: &'static str,
-    pub run: Run,
-    /// Starts it without a task if it is in its plain form ([`crate::client::hot`]).
-    pub hot: Option<fn(Request<'_, '_>) -> Option<Taken>>,
+    pub handler: Handler,
+    /// Starts it without a task if it is in its plain form ([`crate::client::fast_path`]).
+    pub fast_path: Option<fn(FastPathRequest<'_, '_>) -> Option<Dispatch>>,
     /// Number of arguments, the name (and the subcommand's) included; when negative, at least so many.
     pub arity: isize,
-    pub flags: Words,
+    pub flags: FlagSet,
     /// Its ACL categories, but for those that [follow from its flags](Command::categories).
-    categories: Words,
+    categories: FlagSet,
     /// Hints for proxies and cluster clients (`request_policy:…`).
     tips: &'static [&'static str],
     /// Which arguments are keys.
     keys: &'static [KeySpec],
     /// It waits because it was asked to, so it is never slow (WAIT).
-    pub waits: bool,
+    pub is_latency_exempt: bool,
     /// It touches more than the keys it names, so nothing else of its connection runs beside it.
-    pub is_alone: bool,
+    pub is_barrier: bool,
     group: Group,
     /// The version of Redis that had it first; for Gyre's own commands Gyre's version.
     since: &'static str,
@@ -80,7 +80,7 @@ pub struct Command {
     /// What it takes, in the notation of [`syntax`].
     arguments: &'static str,
     /// Filled in by the table: its place there, and how many subcommands follow.
-    number: usize,
+    index: usize,
     subcommands: usize,
 }
 
@@ -115,37 +115,37 @@ struct Deprecation {
 }
 
 /// What rows leave out.
-const ROW: Command = Command {
+const DEFAULTS: Command = Command {
     name: "",
-    run: Run::Subcommands,
-    hot: None,
+    handler: Handler::Subcommands,
+    fast_path: None,
     arity: 0,
     flags: flags(""),
     categories: categories(""),
     tips: &[],
     keys: &[],
-    waits: false,
-    is_alone: false,
+    is_latency_exempt: false,
+    is_barrier: false,
     group: Group::Generic,
     since: "",
     summary: "",
     complexity: "O(1)",
     deprecated: None,
     arguments: "",
-    number: 0,
+    index: 0,
     subcommands: 0,
 };
 
 /// What containers of subcommands leave out.
-const CONTAINER: Command = Command { arity: -2, complexity: "See the subcommands", ..ROW };
+const CONTAINER: Command = Command { arity: -2, complexity: "See the subcommands", ..DEFAULTS };
 
 /// What `HELP` subcommands leave out.
 const HELP: Command = Command {
-    run: Run::AtOnce(|_, args| Ok(docs::help(args))),
+    handler: Handler::Immediate(|_, args| Ok(docs::help(args))),
     arity: 2,
     flags: flags("loading stale"),
     summary: "List the subcommands with their syntax and purpose",
-    ..ROW
+    ..DEFAULTS
 };
 
 /// The longest name of a command, without subcommand.
@@ -153,12 +153,12 @@ const NAME_BYTES_MAX: usize = 20;
 
 /// Every row, by number.
 static TABLE: LazyLock<Vec<Command>> = LazyLock::new(|| {
-    let rows: Vec<&Command> = rows::CHAPTERS.iter().copied().flatten().collect();
+    let rows: Vec<&Command> = rows::SECTIONS.iter().copied().flatten().collect();
     let is_subcommand = |row: &&&Command| row.name.contains('|');
-    let numbered = rows.iter().enumerate().map(|(number, row)| {
-        let following = rows.iter().skip(number + 1).take_while(is_subcommand).count();
+    let numbered = rows.iter().enumerate().map(|(index, row)| {
+        let following = rows.iter().skip(index + 1).take_while(is_subcommand).count();
         let subcommands = if is_subcommand(&row) { 0 } else { following };
-        Command { number, subcommands, ..**row }
+        Command { index, subcommands, ..**row }
     });
     numbered.collect()
 });
@@ -189,7 +189,7 @@ pub fn category_names() -> &'static [&'static str] {
 /// Every command, and every subcommand, of an ACL category, whose name may be in any case. `None`: there is no such category.
 pub fn in_category(name: &[u8]) -> Option<impl Iterator<Item = &'static Command>> {
     let category = CATEGORIES.iter().find(|category| category.as_bytes().eq_ignore_ascii_case(name))?;
-    Some(TABLE.iter().filter(move |command| command.categories().any(|own| own == *category)))
+    Some(TABLE.iter().filter(move |command| command.categories().any(|candidate| candidate == *category)))
 }
 
 /// Every command without the subcommands.
@@ -199,23 +199,23 @@ fn top_level() -> impl Iterator<Item = &'static Command> {
 
 impl Command {
     /// Its place in [`all`]: for arrays of counters.
-    pub fn number(&self) -> usize {
-        self.number
+    pub fn index(&self) -> usize {
+        self.index
     }
 
     /// Whether it concerns nothing but its connection.
-    pub fn is_of_connection(&self) -> bool {
+    pub fn is_connection_local(&self) -> bool {
         self.group == Group::Connection
     }
 
     /// Whether it is run although the connection queues commands for EXEC.
-    pub fn is_run_in_multi(&self) -> bool {
+    pub fn bypasses_multi_queue(&self) -> bool {
         matches!(self.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
     }
 
     /// Whether it needs nothing of its connection.
-    pub fn is_about_data(&self) -> bool {
-        self.flags.has("write") || self.flags.has("readonly") || self.group == Group::Scripting
+    pub fn is_data_command(&self) -> bool {
+        self.flags.contains("write") || self.flags.contains("readonly") || self.group == Group::Scripting
     }
 
     /// Whether it is EVAL, EVALSHA, FCALL or one of their read-only variants.
@@ -229,7 +229,7 @@ impl Command {
     }
 
     /// Whether a connection may run it that has subscribed in RESP2.
-    pub fn is_for_subscribers(&self) -> bool {
+    pub fn is_allowed_while_subscribed(&self) -> bool {
         self.changes_subscriptions() || matches!(self.name, "ping" | "quit" | "reset")
     }
 
@@ -250,9 +250,9 @@ impl Command {
     }
 
     /// Whether a request of so many arguments, the name included, has the right number.
-    pub fn accepts(&self, arguments: usize) -> bool {
+    pub fn accepts_arg_count(&self, arg_count: usize) -> bool {
         let exact = self.arity.unsigned_abs();
-        if self.arity < 0 { arguments >= exact } else { arguments == exact }
+        if self.arity < 0 { arg_count >= exact } else { arg_count == exact }
     }
 
     /// The name without its container's: `get` of `config|get`.
@@ -267,12 +267,12 @@ impl Command {
 
     /// The command itself and, if it is a container, all that is in it.
     pub fn with_subcommands(&self) -> &'static [Command] {
-        TABLE.get(self.number..=self.number + self.subcommands).unwrap_or_default()
+        TABLE.get(self.index..=self.index + self.subcommands).unwrap_or_default()
     }
 
     /// Its subcommands, if it is a container.
     fn subcommands(&self) -> &'static [Command] {
-        let first = self.number + 1;
+        let first = self.index + 1;
         TABLE.get(first..first + self.subcommands).unwrap_or_default()
     }
 
@@ -283,20 +283,20 @@ impl Command {
 
     /// All of its ACL categories. As in Redis most follow from the flags.
     fn categories(&self) -> impl Iterator<Item = &'static str> {
-        let (flags, own) = (self.flags, self.categories);
-        let follows = move |category: &str| match category {
+        let (flags, explicit) = (self.flags, self.categories);
+        let is_implied = move |category: &str| match category {
             // What a script may do its own commands say.
-            "read" => flags.has("readonly") && !own.has("scripting"),
-            "dangerous" => flags.has("admin"),
-            "slow" => !flags.has("fast"),
-            "write" | "admin" | "pubsub" | "blocking" | "fast" => flags.has(category),
+            "read" => flags.contains("readonly") && !explicit.contains("scripting"),
+            "dangerous" => flags.contains("admin"),
+            "slow" => !flags.contains("fast"),
+            "write" | "admin" | "pubsub" | "blocking" | "fast" => flags.contains(category),
             _ => false,
         };
-        CATEGORIES.iter().copied().filter(move |category| own.has(category) || follows(category))
+        CATEGORIES.iter().copied().filter(move |category| explicit.contains(category) || is_implied(category))
     }
 
     /// Indexes of the arguments that are keys, with what the command does to each.
-    pub fn keys<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, Words)> + use<'a> {
+    pub fn keys<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys.iter().flat_map(move |spec| spec.indexes(args).map(move |index| (index, spec.flags)))
     }
 }

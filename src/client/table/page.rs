@@ -5,7 +5,7 @@ use super::{Command, Group, top_level};
 const DOCUMENT: &str = include_str!("../../../docs/commands.md");
 
 /// Chapters in the order of the page.
-const CHAPTERS: [(Group, &str); 17] = [
+const SECTIONS: [(Group, &str); 17] = [
     (Group::String, "Strings and counters"),
     (Group::Bitmap, "Bitmaps"),
     (Group::Hash, "Hashes"),
@@ -27,16 +27,16 @@ const CHAPTERS: [(Group, &str); 17] = [
 
 #[test]
 fn the_page_lists_the_commands_of_the_table() {
-    let lists = lists();
-    assert!(DOCUMENT.contains(&lists), "docs/commands.md should end with:\n{lists}");
+    let command_lists = command_lists();
+    assert!(DOCUMENT.contains(&command_lists), "docs/commands.md should end with:\n{command_lists}");
 }
 
 /// A chapter each: heading, then a line per command.
-fn lists() -> String {
+fn command_lists() -> String {
     let mut commands: Vec<&Command> = top_level().collect();
     commands.sort_by_key(|command| command.name);
     let mut text = String::new();
-    for (group, title) in CHAPTERS {
+    for (group, title) in SECTIONS {
         let lines: Vec<String> =
             commands.iter().filter(|command| command.group == group).map(|command| line(command)).collect();
         text += &format!("\n## {title}\n\n{}", lines.concat());

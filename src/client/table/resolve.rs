@@ -2,8 +2,8 @@
 
 use gyre_protocol::{Args, Reply};
 
-use super::{Command, lookup, refusals};
-use crate::client::commands::words::{ECHO_BYTES_MAX, echo, shown};
+use super::{Command, lookup, unsupported};
+use crate::client::commands::args::{ECHO_BYTES_MAX, printable, printable_prefix};
 
 /// The row of the command, or subcommand, that `args` names, with the right number of arguments.
 ///
@@ -17,10 +17,10 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Command, Reply> {
     if command.subcommands > 0 && args.len() > 1 {
         command = match command.subcommand(args.arg(1)) {
             Some(subcommand) => subcommand,
-            None => return Err(refusals::explain(args).unwrap_or_else(|| unknown_subcommand(args))),
+            None => return Err(unsupported::explain(args).unwrap_or_else(|| unknown_subcommand(args))),
         };
     }
-    if command.accepts(args.len()) { Ok(command) } else { Err(wrong_arity(command)) }
+    if command.accepts_arg_count(args.len()) { Ok(command) } else { Err(wrong_arity(command)) }
 }
 
 #[cold]
@@ -30,30 +30,30 @@ fn unknown_command(args: Args<'_>) -> Reply {
         if arguments.len() >= ECHO_BYTES_MAX {
             break;
         }
-        let echo = echo(arg, ECHO_BYTES_MAX - arguments.len());
+        let echo = printable_prefix(arg, ECHO_BYTES_MAX - arguments.len());
         arguments.push('\'');
         arguments.push_str(&echo);
         arguments.push_str("' ");
     }
-    let name = shown(args.arg(0));
+    let name = printable(args.arg(0));
     Reply::Error(format!("ERR unknown command '{name}', with args beginning with: {arguments}").into())
 }
 
 #[cold]
 fn unknown_subcommand(args: Args<'_>) -> Reply {
-    let container = shown(args.arg(0)).to_ascii_uppercase();
-    let name = shown(args.arg(1));
+    let container = printable(args.arg(0)).to_ascii_uppercase();
+    let name = printable(args.arg(1));
     Reply::Error(format!("ERR unknown subcommand '{name}'. Try {container} HELP.").into())
 }
 
 /// Begins the error of an EXEC that is refused.
-pub const EXEC_REFUSED: &str = "EXECABORT Transaction discarded because of:";
+pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of:";
 
 /// The error for a request with too few or too many arguments.
 #[cold]
 pub fn wrong_arity(command: &Command) -> Reply {
     // An EXEC that is refused does away with what was queued.
-    let code = if command.name == "exec" { EXEC_REFUSED } else { "ERR" };
+    let code = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
     Reply::Error(format!("{code} wrong number of arguments for '{}' command", command.name).into())
 }
 
@@ -63,8 +63,8 @@ mod tests {
 
     use super::*;
 
-    fn resolved(words: &[&str]) -> Result<&'static str, String> {
-        let owned: OwnedArgs = words.iter().collect();
+    fn resolved(args: &[&str]) -> Result<&'static str, String> {
+        let owned: OwnedArgs = args.iter().collect();
         resolve(owned.args()).map(|command| command.name).map_err(|reply| match reply {
             Reply::Error(text) => text.into_owned(),
             other => panic!("{other:?} is not an error"),
@@ -80,8 +80,8 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_in_the_words_of_redis() {
-        let text = |words: &[&str]| resolved(words).unwrap_err();
+    fn errors_have_the_same_text_as_in_redis() {
+        let text = |args: &[&str]| resolved(args).unwrap_err();
         assert_eq!(text(&["foo", "a", "b"]), "ERR unknown command 'foo', with args beginning with: 'a' 'b' ");
         assert_eq!(text(&["foo"]), "ERR unknown command 'foo', with args beginning with: ");
         assert_eq!(text(&["get"]), "ERR wrong number of arguments for 'get' command");
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_repeats_no_more_than_128_bytes_of_each_kind() {
+    fn an_error_echoes_at_most_128_bytes_of_the_name_and_of_the_arguments() {
         let long = "x".repeat(200);
         let expected = format!(
             "ERR unknown command '{}', with args beginning with: '{}' '{}' ",

@@ -16,8 +16,8 @@
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Argument<'s> {
     pub(crate) name: &'s str,
-    pub(crate) kind: Kind<'s>,
-    /// The literal word before it, or, for [`Kind::PureToken`], that it is.
+    pub(crate) kind: ArgumentKind<'s>,
+    /// The literal word before it, or, for [`ArgumentKind::PureToken`], that it is.
     pub(crate) token: Option<&'s str>,
     pub(crate) optional: bool,
     pub(crate) multiple: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Argument<'s> {
 
 /// What an argument is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Kind<'s> {
+pub(crate) enum ArgumentKind<'s> {
     /// A value of the type `string`, `integer`, `key`, ….
     Value(&'s str),
     /// Nothing but its token.
@@ -36,16 +36,16 @@ pub(crate) enum Kind<'s> {
 
 /// Reads `text`; `None` when it is not in the notation, which a test excludes for every row.
 pub(crate) fn parse(text: &str) -> Option<Vec<Argument<'_>>> {
-    let mut reader = Reader { rest: text };
-    let list = if text.is_empty() { Vec::new() } else { reader.list(" ")? };
-    reader.rest.is_empty().then_some(list)
+    let mut parser = Parser { rest: text };
+    let list = if text.is_empty() { Vec::new() } else { parser.list(" ")? };
+    parser.rest.is_empty().then_some(list)
 }
 
-struct Reader<'s> {
+struct Parser<'s> {
     rest: &'s str,
 }
 
-impl<'s> Reader<'s> {
+impl<'s> Parser<'s> {
     fn eat(&mut self, prefix: &str) -> bool {
         let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);
@@ -78,24 +78,24 @@ impl<'s> Reader<'s> {
         let word = self.word()?;
         if is_token(word) {
             // A lower-case word behind it is the value that it introduces.
-            let introduces = self
+            let has_value = self
                 .rest
                 .strip_prefix(' ')
                 .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()));
-            if introduces && self.eat(" ") {
+            if has_value && self.eat(" ") {
                 let value = self.value()?;
                 return Some(Argument { token: Some(word), ..value });
             }
-            return Some(argument(word, Kind::PureToken, Some(word)));
+            return Some(argument(word, ArgumentKind::PureToken, Some(word)));
         }
         let kind = if self.eat(":<") {
-            Kind::OneOf(self.list("|")?).closed(self.eat(">"))?
+            ArgumentKind::OneOf(self.list("|")?).closed(self.eat(">"))?
         } else if self.eat(":(") {
-            Kind::Block(self.list(" ")?).closed(self.eat(")"))?
+            ArgumentKind::Block(self.list(" ")?).closed(self.eat(")"))?
         } else if self.eat(":") {
-            Kind::Value(self.word()?)
+            ArgumentKind::Value(self.word()?)
         } else {
-            Kind::Value(if matches!(word, "key" | "pattern") { word } else { "string" })
+            ArgumentKind::Value(if matches!(word, "key" | "pattern") { word } else { "string" })
         };
         Some(argument(word, kind, None))
     }
@@ -109,14 +109,14 @@ impl<'s> Reader<'s> {
     }
 }
 
-impl Kind<'_> {
+impl ArgumentKind<'_> {
     /// This, if its bracket was closed.
     fn closed(self, closed: bool) -> Option<Self> {
         closed.then_some(self)
     }
 }
 
-fn argument<'s>(name: &'s str, kind: Kind<'s>, token: Option<&'s str>) -> Argument<'s> {
+fn argument<'s>(name: &'s str, kind: ArgumentKind<'s>, token: Option<&'s str>) -> Argument<'s> {
     Argument { name, kind, token, optional: false, multiple: false }
 }
 
@@ -135,45 +135,47 @@ fn join(arguments: &[Argument<'_>], separator: &str) -> String {
 
 fn display_one(argument: &Argument<'_>) -> String {
     let body = match &argument.kind {
-        Kind::PureToken => String::new(),
-        Kind::Value(_) => argument.name.to_owned(),
-        Kind::OneOf(choices) if argument.optional => join(choices, "|"),
-        Kind::OneOf(choices) => format!("<{}>", join(choices, "|")),
-        Kind::Block(items) => display(items),
+        ArgumentKind::PureToken => String::new(),
+        ArgumentKind::Value(_) => argument.name.to_owned(),
+        ArgumentKind::OneOf(choices) if argument.optional => join(choices, "|"),
+        ArgumentKind::OneOf(choices) => format!("<{}>", join(choices, "|")),
+        ArgumentKind::Block(items) => display(items),
     };
-    let whole = match argument.token {
+    let text = match argument.token {
         Some(token) if body.is_empty() => token.to_owned(),
         Some(token) => format!("{token} {body}"),
         None => body,
     };
     match (argument.multiple, argument.optional) {
-        (false, false) => whole,
-        (false, true) => format!("[{whole}]"),
-        (true, false) => format!("{whole} [{whole} ...]"),
-        (true, true) => format!("[{whole} ...]"),
+        (false, false) => text,
+        (false, true) => format!("[{text}]"),
+        (true, false) => format!("{text} [{text} ...]"),
+        (true, true) => format!("[{text} ...]"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Kind, display, parse};
+    use super::{ArgumentKind, display, parse};
 
     #[test]
-    fn a_row_reads_as_its_tree() {
+    fn the_syntax_parses_into_an_argument_tree() {
         let tree = parse("key value [condition:<NX|XX>] [GET] [EX seconds:integer]").unwrap();
         assert_eq!(tree.len(), 5);
-        assert_eq!((tree[0].name, &tree[0].kind), ("key", &Kind::Value("key")));
-        assert_eq!((tree[1].name, &tree[1].kind), ("value", &Kind::Value("string")));
-        assert!(tree[2].optional && matches!(&tree[2].kind, Kind::OneOf(choices) if choices.len() == 2));
-        assert_eq!((tree[3].token, &tree[3].kind), (Some("GET"), &Kind::PureToken));
+        assert_eq!((tree[0].name, &tree[0].kind), ("key", &ArgumentKind::Value("key")));
+        assert_eq!((tree[1].name, &tree[1].kind), ("value", &ArgumentKind::Value("string")));
+        assert!(
+            tree[2].optional && matches!(&tree[2].kind, ArgumentKind::OneOf(choices) if choices.len() == 2)
+        );
+        assert_eq!((tree[3].token, &tree[3].kind), (Some("GET"), &ArgumentKind::PureToken));
         assert_eq!(
             (tree[4].token, tree[4].name, &tree[4].kind),
-            (Some("EX"), "seconds", &Kind::Value("integer"))
+            (Some("EX"), "seconds", &ArgumentKind::Value("integer"))
         );
     }
 
     #[test]
-    fn repeats_belong_to_the_item_before_them() {
+    fn an_ellipsis_applies_to_the_preceding_item() {
         let tree = parse("key... pair:(field value)... [word...]").unwrap();
         assert!(tree.iter().all(|argument| argument.multiple));
         assert!(tree[2].optional);
@@ -181,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_closed_is_refused() {
+    fn malformed_syntax_is_rejected() {
         for text in ["[key", "a:<B|C", "a:(b c", "key  value", "a:", "]", "a]"] {
             assert_eq!(parse(text), None, "{text}");
         }
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_manual_prints_choices_and_options() {
+    fn display_formats_choices_and_optional_arguments() {
         let tree = parse("key [condition:<NX|XX>] mode:<ON|OFF> [LIMIT range:(offset count)]").unwrap();
         assert_eq!(display(&tree), "key [NX|XX] <ON|OFF> [LIMIT offset count]");
     }

@@ -9,7 +9,7 @@ use super::*;
 #[test]
 fn subcommands_follow_their_container_and_are_named_after_it() {
     for command in all() {
-        assert!(std::ptr::eq(command, &raw const TABLE[command.number()]));
+        assert!(std::ptr::eq(command, &raw const TABLE[command.index()]));
         let container = format!("{}|", command.name);
         let named_after_it = all().iter().filter(|other| other.name.starts_with(&container));
         assert!(named_after_it.map(|other| other.name).eq(command.subcommands().iter().map(|row| row.name)));
@@ -18,20 +18,25 @@ fn subcommands_follow_their_container_and_are_named_after_it() {
 
 /// What only removes is done on a full disk.
 #[test]
-fn commands_on_collections_take_room_where_redis_says_so() {
+fn collection_commands_need_free_space_exactly_if_they_are_denyoom() {
     for command in all() {
         let name = command.name.as_bytes();
         // Some forms of GEORADIUS store, and others do not.
-        if gyre_collections::find(name).is_some() && gyre_collections::find_many(name).is_none() {
-            assert_eq!(gyre_collections::takes_room(name), command.flags.has("denyoom"), "{}", command.name);
+        if gyre_collections::find(name).is_some() && gyre_collections::find_multi_key(name).is_none() {
+            assert_eq!(
+                gyre_collections::may_add_data(name),
+                command.flags.contains("denyoom"),
+                "{}",
+                command.name
+            );
         }
     }
 }
 
 #[test]
-fn every_command_is_found_in_any_case() {
+fn command_lookup_is_case_insensitive() {
     for command in top_level() {
-        let mixed = command.name.char_indices().map(|(at, letter)| match at % 2 {
+        let mixed = command.name.char_indices().map(|(position, letter)| match position % 2 {
             0 => letter.to_ascii_uppercase(),
             _ => letter,
         });
@@ -42,22 +47,22 @@ fn every_command_is_found_in_any_case() {
 }
 
 #[test]
-fn only_containers_have_no_function() {
+fn only_containers_have_no_handler() {
     for command in all() {
         let is_container = command.subcommands > 0 && command.arity == -2;
-        assert_eq!(matches!(command.run, Run::Subcommands), is_container, "{}", command.name);
+        assert_eq!(matches!(command.handler, Handler::Subcommands), is_container, "{}", command.name);
     }
 }
 
 #[test]
-fn a_command_on_keys_never_answers_at_once() {
+fn a_command_with_keys_always_has_a_task_handler() {
     for command in all() {
-        assert!(command.keys.is_empty() || matches!(command.run, Run::Task(_)), "{}", command.name);
+        assert!(command.keys.is_empty() || matches!(command.handler, Handler::Task(_)), "{}", command.name);
     }
 }
 
 /// Names of commands in any case, their subcommands, and words that are neither.
-fn word() -> impl Strategy<Value = Vec<u8>> {
+fn any_arg() -> impl Strategy<Value = Vec<u8>> {
     let names: Vec<&'static str> = all().iter().flat_map(|command| command.name.split('|')).collect();
     prop_oneof![
         select(names.clone()).prop_map(|name| name.as_bytes().to_vec()),
@@ -69,13 +74,13 @@ fn word() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn any_words_get_a_row_or_one_line_of_error(words in prop::collection::vec(word(), 1..8)) {
-        let owned: OwnedArgs = words.iter().collect();
+    fn any_request_resolves_to_a_command_or_a_single_line_error(args in prop::collection::vec(any_arg(), 1..8)) {
+        let owned: OwnedArgs = args.iter().collect();
         match resolve(owned.args()) {
             Ok(command) => {
-                assert!(command.accepts(words.len()));
+                assert!(command.accepts_arg_count(args.len()));
                 let keys: Vec<usize> = command.keys(owned.args()).map(|(index, _)| index).collect();
-                assert!(keys.iter().all(|index| *index > 0 && *index < words.len()), "{keys:?} of {words:?}");
+                assert!(keys.iter().all(|index| *index > 0 && *index < args.len()), "{keys:?} of {args:?}");
             }
             Err(reply) => {
                 let mut out = Vec::new();
@@ -87,22 +92,22 @@ proptest! {
     }
 
     #[test]
-    fn command_answers_whatever_it_is_asked(words in prop::collection::vec(word(), 0..6)) {
-        let owned: OwnedArgs = words.iter().collect();
-        let answers = [
+    fn introspection_replies_to_arbitrary_arguments(args in prop::collection::vec(any_arg(), 0..6)) {
+        let owned: OwnedArgs = args.iter().collect();
+        let replies = [
             introspect::infos(owned.args()),
             introspect::list(owned.args()),
             introspect::get_keys(owned.args(), true),
             docs::docs(owned.args()),
         ];
         let mut out = Vec::new();
-        answers.iter().for_each(|answer| answer.write(&mut Writer::new(&mut out, Resp::Three)));
+        replies.iter().for_each(|reply| reply.write(&mut Writer::new(&mut out, Resp::Three)));
         assert!(out.ends_with(b"\r\n"));
     }
 
     #[test]
-    fn lookup_finds_exactly_the_names_of_the_table(name in word()) {
+    fn lookup_finds_exactly_the_names_of_the_table(name in any_arg()) {
         let expected = top_level().find(|row| row.name.as_bytes().eq_ignore_ascii_case(&name));
-        assert_eq!(lookup(&name).map(Command::number), expected.map(Command::number));
+        assert_eq!(lookup(&name).map(Command::index), expected.map(Command::index));
     }
 }

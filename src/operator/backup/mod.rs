@@ -22,22 +22,22 @@ pub use restore::restore;
 pub use take::take;
 
 use super::import::ImportError;
-use super::status::{StatusError, field};
+use super::status::{CliError, field};
 use crate::client::commands::gyre::backup::is_plain_name;
 use crate::control::rejoin::STORE;
 
 const MANIFEST: &str = "backup.json";
-const PART: &str = ".part";
+const PARTIAL_DIR: &str = ".part";
 /// File name suffix of SST files.
-const TABLE: &str = ".sst";
+const SST_SUFFIX: &str = ".sst";
 
 /// An error in taking or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(transparent)]
-    Node(#[from] StatusError),
+    Node(#[from] CliError),
     #[error(transparent)]
-    Writing(#[from] ImportError),
+    Import(#[from] ImportError),
     #[error("{}: {error}", path.display())]
     File { path: PathBuf, error: io::Error },
     #[error("{}: {error}", path.display())]
@@ -56,8 +56,8 @@ pub enum BackupError {
         "acknowledged writes could be missing: too few replicas of slot {slot} are up and have complete data (see gyre status)"
     )]
     TooFewReplicas { slot: Slot },
-    #[error("all nodes must be up; start or remove {down}")]
-    Down { down: String },
+    #[error("all nodes must be up; start or remove {down_owners}")]
+    NodesDown { down_owners: String },
     #[error(
         "the backup is too old for this cluster: tombstones may have been purged since it was taken (see tombstone-grace), so deleted \
          keys could reappear. Restore into a new, empty cluster, or accept the risk with --allow-resurrection"
@@ -65,7 +65,7 @@ pub enum BackupError {
     TooOld,
 }
 
-fn at(path: &Path) -> impl Fn(io::Error) -> BackupError {
+fn file_error(path: &Path) -> impl Fn(io::Error) -> BackupError {
     move |error| BackupError::File { path: path.to_path_buf(), error }
 }
 
@@ -79,15 +79,15 @@ impl Backup {
     fn open(dir: &Path) -> Result<Backup, BackupError> {
         let path = dir.join(MANIFEST);
         let manifest = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        Ok(Backup { dir: dir.to_path_buf(), manifest: manifest.map_err(at(&path))? })
+        Ok(Backup { dir: dir.to_path_buf(), manifest: manifest.map_err(file_error(&path))? })
     }
 
     /// The newest complete backup in `dir`.
     fn newest(dir: &Path) -> Result<Option<Backup>, BackupError> {
-        let all = fs::read_dir(dir).map_err(at(dir))?.filter_map(|entry| Some(entry.ok()?.path()));
-        let whole = all.filter(|path| !path.ends_with(PART) && path.join(MANIFEST).exists());
+        let all = fs::read_dir(dir).map_err(file_error(dir))?.filter_map(|entry| Some(entry.ok()?.path()));
+        let complete = all.filter(|path| !path.ends_with(PARTIAL_DIR) && path.join(MANIFEST).exists());
         // Compare the manifests' timestamps, not the names: a backup may have been renamed.
-        let backups = whole.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
+        let backups = complete.map(|path| Backup::open(&path)).collect::<Result<Vec<_>, _>>()?;
         Ok(backups.into_iter().max_by_key(|backup| number(&backup.manifest, "taken-at-ms").ok()))
     }
 
@@ -103,42 +103,42 @@ impl Backup {
 
     /// SHA-256 of `node`'s non-SST files. RocksDB treats some corruption in them as the end of the file, and
     /// would silently return older data.
-    fn sum(&self, node: &Json) -> Result<Json, BackupError> {
-        let mut sum = Sha256::new();
-        for file in list(node, "files").iter().filter(|file| !field(file, "name").ends_with(TABLE)) {
+    fn checksum(&self, node: &Json) -> Result<Json, BackupError> {
+        let mut checksum = Sha256::new();
+        for file in list(node, "files").iter().filter(|file| !field(file, "name").ends_with(SST_SUFFIX)) {
             let path = self.store(node)?.join(file_name(file, "name")?);
-            sum.update(fs::read(&path).map_err(at(&path))?);
+            checksum.update(fs::read(&path).map_err(file_error(&path))?);
         }
-        Ok(Json::String(sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
+        Ok(Json::String(checksum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
     }
 
     /// Records each node's checksum in the manifest.
-    fn seal(&mut self) -> Result<(), BackupError> {
-        let sums = self.nodes().iter().map(|node| Ok((field(node, "id"), self.sum(node)?)));
-        let sums = Json::Object(sums.collect::<Result<_, BackupError>>()?);
+    fn record_checksums(&mut self) -> Result<(), BackupError> {
+        let checksums = self.nodes().iter().map(|node| Ok((field(node, "id"), self.checksum(node)?)));
+        let checksums = Json::Object(checksums.collect::<Result<_, BackupError>>()?);
         if let Json::Object(fields) = &mut self.manifest {
-            fields.insert("sums".into(), sums);
+            fields.insert("sums".into(), checksums);
         }
         Ok(())
     }
 }
 
 /// The nodes in a `GYRE STATUS` reply that own slots and are down.
-fn down(status: &Json) -> impl Iterator<Item = &Json> {
+fn down_owners(status: &Json) -> impl Iterator<Item = &Json> {
     let owns = |node: &&Json| number(node, "replica-slots").is_ok_and(|slots| slots > 0);
     list(status, "nodes").iter().filter(owns).filter(|node| node.get("up") != Some(&Json::Bool(true)))
 }
 
-fn list<'a>(of: &'a Json, name: &str) -> &'a [Json] {
-    of.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
+fn list<'a>(object: &'a Json, name: &str) -> &'a [Json] {
+    object.get(name).and_then(Json::as_array).map_or(&[], Vec::as_slice)
 }
 
-fn number(of: &Json, name: &'static str) -> Result<u64, BackupError> {
-    of.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
+fn number(object: &Json, name: &'static str) -> Result<u64, BackupError> {
+    object.get(name).and_then(Json::as_u64).ok_or(BackupError::Malformed { name })
 }
 
 /// Reads a field as a plain file name. Rejects paths, so that a node cannot choose where files are written on
 /// this machine.
-fn file_name(of: &Json, name: &'static str) -> Result<String, BackupError> {
-    Some(field(of, name)).filter(|text| is_plain_name(text)).ok_or(BackupError::Malformed { name })
+fn file_name(object: &Json, name: &'static str) -> Result<String, BackupError> {
+    Some(field(object, name)).filter(|text| is_plain_name(text)).ok_or(BackupError::Malformed { name })
 }

@@ -12,81 +12,87 @@ use indicatif::{HumanBytes, HumanCount, ProgressBar};
 use redis::Connection;
 use serde_json::Value as Json;
 
-use super::{Backup, BackupError, MANIFEST, PART, TABLE, at, down, file_name, list, number};
-use crate::operator::import::{bar, sink};
-use crate::operator::status::{Target, field, json};
+use super::{
+    Backup, BackupError, MANIFEST, PARTIAL_DIR, SST_SUFFIX, down_owners, file_error, file_name, list, number,
+};
+use crate::operator::import::{progress_bar, sink};
+use crate::operator::status::{NodeClient, field, json};
 
 const TEMPLATE: &str = "{bar:30} {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left";
 /// Timestamp format of a backup's name. Avoids colons, which `tar` and `scp` interpret as a host separator.
-const NAME: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
+const NAME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3fZ";
 
 /// Takes a backup of the cluster into `dir`. It gets its final name only after it is complete and verified by
 /// a full read.
-pub fn take(target: &Target, dir: &Path) -> Result<(), BackupError> {
+pub fn take(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
     if dir.to_string_lossy().contains("://") {
         return Err(BackupError::Url { dir: dir.to_path_buf() });
     }
     let _lock = lock(dir)?;
     // Remove a failed backup, which could fill the disk. If that fails too, the next backup reports it.
-    take_locked(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PART))))
+    take_locked(target, dir).inspect_err(|_| drop(fs::remove_dir_all(dir.join(PARTIAL_DIR))))
 }
 
-fn take_locked(target: &Target, dir: &Path) -> Result<(), BackupError> {
-    let (began, whole) = (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME).to_string()));
-    let part = dir.join(PART);
-    if part.exists() {
-        fs::remove_dir_all(&part).map_err(at(&part))?;
+fn take_locked(target: &NodeClient, dir: &Path) -> Result<(), BackupError> {
+    let (started, final_dir) =
+        (Instant::now(), dir.join(jiff::Timestamp::now().strftime(NAME_FORMAT).to_string()));
+    let partial_dir = dir.join(PARTIAL_DIR);
+    if partial_dir.exists() {
+        fs::remove_dir_all(&partial_dir).map_err(file_error(&partial_dir))?;
     }
     // Owner-only access: the backup contains all keys, regardless of ACLs.
-    DirBuilder::new().mode(0o700).create(&part).map_err(at(&part))?;
-    let (mut sources, manifest) = begin(target)?;
-    let (last, mut backup) = (Backup::newest(dir)?, Backup { dir: part, manifest });
+    DirBuilder::new().mode(0o700).create(&partial_dir).map_err(file_error(&partial_dir))?;
+    let (mut sources, manifest) = create_checkpoints(target)?;
+    let (previous, mut backup) = (Backup::newest(dir)?, Backup { dir: partial_dir, manifest });
     let files = backup.nodes().iter().flat_map(|node| list(node, "files"));
     let bytes = files.map(|file| number(file, "bytes")).sum::<Result<u64, _>>()?;
-    let bar = bar(bytes, TEMPLATE);
-    let fetched: u64 =
-        at_once(&mut sources, |source| source.copy(&backup, last.as_ref(), &bar))?.iter().sum();
+    let bar = progress_bar(bytes, TEMPLATE);
+    let downloaded: u64 =
+        in_parallel(&mut sources, |source| source.copy(&backup, previous.as_ref(), &bar))?.iter().sum();
     bar.finish_and_clear();
     drop(sources);
-    backup.seal()?;
-    let keys = backup.each_key(|_, _, _| Ok(()))?;
+    backup.record_checksums()?;
+    let keys = backup.for_each_key(|_, _, _| Ok(()))?;
     let path = backup.dir.join(MANIFEST);
-    fs::write(&path, backup.manifest.to_string()).map_err(at(&path))?;
+    fs::write(&path, backup.manifest.to_string()).map_err(file_error(&path))?;
     sync(&path)?;
     sync(&backup.dir)?;
-    fs::rename(&backup.dir, &whole).map_err(at(&whole))?;
+    fs::rename(&backup.dir, &final_dir).map_err(file_error(&final_dir))?;
     sync(dir)?;
     println!(
         "{}: {} keys from {} nodes, {} in total, {} downloaded, in {:.1} s",
-        whole.display(),
+        final_dir.display(),
         HumanCount(keys),
         backup.nodes().len(),
         HumanBytes(bytes),
-        HumanBytes(fetched),
-        began.elapsed().as_secs_f64()
+        HumanBytes(downloaded),
+        started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
 /// Takes a checkpoint on every node that is up. Returns those nodes and the manifest.
-fn begin(target: &Target) -> Result<(Vec<Source>, Json), BackupError> {
-    let ring = json(&target.ask(&["GYRE", "RING"])?);
-    let status = json(&target.ask(&["GYRE", "STATUS"])?);
-    let sources = at_once(target.everybody()?, Source::begin)?;
-    if json(&target.ask(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
+fn create_checkpoints(target: &NodeClient) -> Result<(Vec<Source>, Json), BackupError> {
+    let ring = json(&target.query(&["GYRE", "RING"])?);
+    let status = json(&target.query(&["GYRE", "STATUS"])?);
+    let sources = in_parallel(target.live_nodes()?, Source::create_checkpoint)?;
+    if json(&target.query(&["GYRE", "STATUS"])?).get("epoch") != ring.get("epoch") {
         return Err(BackupError::RingChanged);
     }
-    let mut away_seconds = 0;
-    for node in down(&status) {
-        eprintln!("gyre: {} is down: writes that reached only that node are not in this backup", field(node, "address"));
-        away_seconds = away_seconds.max(number(node, "down-seconds").unwrap_or_default());
+    let mut downtime_seconds = 0;
+    for node in down_owners(&status) {
+        eprintln!(
+            "gyre: {} is down: writes that reached only that node are not in this backup",
+            field(node, "address")
+        );
+        downtime_seconds = downtime_seconds.max(number(node, "down-seconds").unwrap_or_default());
     }
     let nodes: Vec<&Json> = sources.iter().map(|source| &source.node).collect();
     let taken_at = nodes.iter().filter_map(|node| number(node, "taken-at-ms").ok()).min().unwrap_or_default();
     let manifest = serde_json::json!({
         "cluster-id": ring.get("cluster-id"),
         "taken-at-ms": taken_at,
-        "deletions-until-ms": taken_at.saturating_sub(away_seconds.saturating_mul(1_000)),
+        "deletions-until-ms": taken_at.saturating_sub(downtime_seconds.saturating_mul(1_000)),
         "nodes": nodes,
         "ranges": ring.get("ranges"),
     });
@@ -95,17 +101,17 @@ fn begin(target: &Target) -> Result<(Vec<Source>, Json), BackupError> {
 
 /// A node with a checkpoint.
 struct Source {
-    target: Target,
+    target: NodeClient,
     connection: Connection,
     /// The node's description of its checkpoint.
     node: Json,
 }
 
 impl Source {
-    fn begin(target: Target) -> Result<Source, BackupError> {
+    fn create_checkpoint(target: NodeClient) -> Result<Source, BackupError> {
         let mut connection = sink::connect(&target)?;
-        let answer = redis::cmd("GYRE").arg("BACKUP").query(&mut connection);
-        Ok(Source { node: json(&answer.map_err(|error| target.error(&error))?), target, connection })
+        let reply = redis::cmd("GYRE").arg("BACKUP").query(&mut connection);
+        Ok(Source { node: json(&reply.map_err(|error| target.error(&error))?), target, connection })
     }
 
     /// Copies the checkpoint's files into `backup`. Returns the number of bytes downloaded, as opposed to
@@ -113,48 +119,50 @@ impl Source {
     fn copy(
         &mut self,
         backup: &Backup,
-        last: Option<&Backup>,
+        previous: Option<&Backup>,
         bar: &ProgressBar,
     ) -> Result<u64, BackupError> {
-        let (node, mut fetched) = (self.node.clone(), 0);
+        let (node, mut downloaded) = (self.node.clone(), 0);
         let store = backup.store(&node)?;
-        fs::create_dir_all(&store).map_err(at(&store))?;
-        let before = last.and_then(|last| {
-            let same = last.nodes().iter().find(|other| other.get("id") == node.get("id"))?;
-            Some((last.store(same).ok()?, list(same, "files")))
+        fs::create_dir_all(&store).map_err(file_error(&store))?;
+        let previous_store = previous.and_then(|previous| {
+            let same = previous.nodes().iter().find(|other| other.get("id") == node.get("id"))?;
+            Some((previous.store(same).ok()?, list(same, "files")))
         });
         for file in list(&node, "files") {
             let (name, bytes) = (file_name(file, "name")?, number(file, "bytes")?);
             let to = store.join(&name);
             // Only SST files are immutable. Fall back to downloading if the file system has no hard links.
-            let known = before.as_ref().filter(|(_, files)| name.ends_with(TABLE) && files.contains(file));
+            let known = previous_store
+                .as_ref()
+                .filter(|(_, files)| name.ends_with(SST_SUFFIX) && files.contains(file));
             if known.is_none_or(|(from, _)| fs::hard_link(from.join(&name), &to).is_err()) {
-                self.fetch(&name, bytes, &to)?;
-                fetched += bytes;
+                self.download(&name, bytes, &to)?;
+                downloaded += bytes;
             }
             bar.inc(bytes);
         }
         store.ancestors().take(2).try_for_each(sync)?;
-        Ok(fetched)
+        Ok(downloaded)
     }
 
-    fn fetch(&mut self, name: &str, bytes: u64, to: &Path) -> Result<(), BackupError> {
-        let (mut file, mut offset) = (File::create_new(to).map_err(at(to))?, 0);
+    fn download(&mut self, name: &str, bytes: u64, to: &Path) -> Result<(), BackupError> {
+        let (mut file, mut offset) = (File::create_new(to).map_err(file_error(to))?, 0);
         while offset < bytes {
-            let piece = redis::cmd("GYRE").arg("BACKUP").arg(name).arg(offset).query(&mut self.connection);
-            let piece: Vec<u8> = piece.map_err(|error| self.target.error(&error))?;
-            if piece.is_empty() {
-                return Err(at(to)(io::ErrorKind::UnexpectedEof.into()));
+            let chunk = redis::cmd("GYRE").arg("BACKUP").arg(name).arg(offset).query(&mut self.connection);
+            let chunk: Vec<u8> = chunk.map_err(|error| self.target.error(&error))?;
+            if chunk.is_empty() {
+                return Err(file_error(to)(io::ErrorKind::UnexpectedEof.into()));
             }
-            file.write_all(&piece).map_err(at(to))?;
-            offset += piece.len() as u64;
+            file.write_all(&chunk).map_err(file_error(to))?;
+            offset += chunk.len() as u64;
         }
-        file.sync_all().map_err(at(to))
+        file.sync_all().map_err(file_error(to))
     }
 }
 
 /// Runs `work` on all `items` in parallel, one thread per item.
-fn at_once<I: Send, T: Send>(
+fn in_parallel<I: Send, T: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T, BackupError> + Sync,
 ) -> Result<Vec<T>, BackupError> {
@@ -162,21 +170,22 @@ fn at_once<I: Send, T: Send>(
         let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
         threads
             .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|why| panic::resume_unwind(why)))
+            .map(|thread| thread.join().unwrap_or_else(|payload| panic::resume_unwind(payload)))
             .collect()
     })
 }
 
 /// Creates `dir` and locks it against concurrent backups until the returned file is dropped.
 fn lock(dir: &Path) -> Result<File, BackupError> {
-    let file = fs::create_dir_all(dir).and_then(|()| File::create(dir.join(".lock"))).map_err(at(dir))?;
+    let file =
+        fs::create_dir_all(dir).and_then(|()| File::create(dir.join(".lock"))).map_err(file_error(dir))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(BackupError::Busy { dir: dir.to_path_buf() }),
-        Err(TryLockError::Error(error)) => Err(at(dir)(error)),
+        Err(TryLockError::Error(error)) => Err(file_error(dir)(error)),
     }
 }
 
 fn sync(path: &Path) -> Result<(), BackupError> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(at(path))
+    File::open(path).and_then(|file| file.sync_all()).map_err(file_error(path))
 }

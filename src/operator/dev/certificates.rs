@@ -10,27 +10,27 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-use crate::operator::status::Tls;
+use crate::operator::status::ClientTlsOptions;
 
 /// The certificate files of `gyre dev --tls`.
-pub(super) struct Certificates {
+pub(super) struct DevCertificates {
     ca: PathBuf,
     cert: PathBuf,
     key: PathBuf,
 }
 
-impl Certificates {
+impl DevCertificates {
     /// Generates the files under `dir`, unless a previous run already did. The CA's private key is discarded.
-    pub(super) fn prepare(dir: &Path) -> io::Result<Certificates> {
+    pub(super) fn prepare(dir: &Path) -> io::Result<DevCertificates> {
         let dir = std::path::absolute(dir)?.join("tls");
         let [ca, cert, key] = ["ca.crt", "gyre.crt", "gyre.key"].map(|name| dir.join(name));
-        let files = Certificates { ca, cert, key };
+        let files = DevCertificates { ca, cert, key };
         if [&files.ca, &files.cert, &files.key].into_iter().any(|file| !file.exists()) {
             let [ca, cert, key] = generate().map_err(io::Error::other)?;
             fs::create_dir_all(&dir)?;
             fs::write(&files.ca, ca)?;
             fs::write(&files.cert, cert)?;
-            private(&files.key)?.write_all(key.as_bytes())?;
+            create_private(&files.key)?.write_all(key.as_bytes())?;
         }
         Ok(files)
     }
@@ -54,8 +54,8 @@ impl Certificates {
     }
 
     /// The TLS options for this process's own client connections.
-    pub(super) fn as_client(&self) -> Tls {
-        Tls { cacert: Some(self.ca.clone()), ..Tls::default() }
+    pub(super) fn as_client(&self) -> ClientTlsOptions {
+        ClientTlsOptions { cacert: Some(self.ca.clone()), ..ClientTlsOptions::default() }
     }
 }
 
@@ -66,14 +66,14 @@ fn generate() -> Result<[String; 3], rcgen::Error> {
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
-    let mut own = CertificateParams::new(["localhost", "127.0.0.1", "::1"].map(String::from))?;
-    own.distinguished_name.push(DnType::CommonName, "Gyre");
-    own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    let mut leaf = CertificateParams::new(["localhost", "127.0.0.1", "::1"].map(String::from))?;
+    leaf.distinguished_name.push(DnType::CommonName, "Gyre");
+    leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     let key = KeyPair::generate()?;
-    Ok([ca.pem(), own.signed_by(&key, &ca)?.pem(), key.serialize_pem()])
+    Ok([ca.pem(), leaf.signed_by(&key, &ca)?.pem(), key.serialize_pem()])
 }
 
 /// Creates a file that only its owner can access.
-fn private(path: &Path) -> io::Result<File> {
+fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{DevError, DevNode, MEMORY_VARIABLE, VARIABLES_OF_ONE_NODE};
+use super::{DevError, DevNode, MEMORY_VARIABLE, PER_NODE_VARIABLES};
 
 /// Maximum number of bytes shown from the end of a log.
 const TAIL_BYTES: u64 = 2_000;
@@ -18,7 +18,7 @@ const TAIL_LINES: usize = 10;
 
 /// A running or exited server process. Killed when dropped.
 pub(super) struct NodeProcess {
-    pub(super) place: DevNode,
+    pub(super) spec: DevNode,
     child: Child,
 }
 
@@ -27,13 +27,13 @@ impl NodeProcess {
     /// setting, unless the arguments override it.
     pub(super) fn start(
         program: &Path,
-        place: &DevNode,
+        spec: &DevNode,
         arguments: &[String],
         memory: &OsStr,
     ) -> Result<NodeProcess, DevError> {
-        let failed = |what: String| move |source: io::Error| DevError::System { what, source };
-        fs::create_dir_all(&place.dir).map_err(failed(format!("create {}", place.dir.display())))?;
-        let path = place.log();
+        let failed = |action: String| move |source: io::Error| DevError::System { action, source };
+        fs::create_dir_all(&spec.dir).map_err(failed(format!("create {}", spec.dir.display())))?;
+        let path = spec.log();
         let open = || -> io::Result<(File, File)> {
             let log = OpenOptions::new().create(true).append(true).open(&path)?;
             Ok((log.try_clone()?, log))
@@ -41,19 +41,19 @@ impl NodeProcess {
         let (out, err) = open().map_err(failed(format!("open {}", path.display())))?;
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::null()).stdout(out).stderr(err);
-        VARIABLES_OF_ONE_NODE.iter().for_each(|name| {
+        PER_NODE_VARIABLES.iter().for_each(|name| {
             command.env_remove(name);
         });
         command.env(MEMORY_VARIABLE, memory);
         // Use a separate process group, so that Ctrl-C reaches only `gyre dev`, which then stops the nodes
         // gracefully.
         command.process_group(0);
-        let child = command.spawn().map_err(failed(format!("start node {}", place.number)))?;
-        Ok(NodeProcess { place: place.clone(), child })
+        let child = command.spawn().map_err(failed(format!("start node {}", spec.number)))?;
+        Ok(NodeProcess { spec: spec.clone(), child })
     }
 
     /// The exit status, if the process has exited.
-    pub(super) fn ended(&mut self) -> Option<String> {
+    pub(super) fn exit_status(&mut self) -> Option<String> {
         match self.child.try_wait() {
             Ok(status) => status.map(|status| status.to_string()),
             Err(error) => Some(error.to_string()),
@@ -63,7 +63,7 @@ impl NodeProcess {
     /// Sends SIGTERM to the process.
     pub(super) fn terminate(&mut self) {
         // Do not signal a reaped process: its PID may have been reused.
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             // Fails only if the process has just exited.
             let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
         }
@@ -79,7 +79,7 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             self.kill();
         }
     }
@@ -107,43 +107,43 @@ mod tests {
     use super::*;
 
     fn shell(dir: &Path, script: &str) -> NodeProcess {
-        let place = DevNode { number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
-        NodeProcess::start(Path::new("/bin/sh"), &place, &["-c".into(), script.into()], "64mb".as_ref())
+        let spec = DevNode { number: 1, port: 1, peer_port: 2, dir: dir.join("node-1") };
+        NodeProcess::start(Path::new("/bin/sh"), &spec, &["-c".into(), script.into()], "64mb".as_ref())
             .unwrap()
     }
 
     fn wait(node: &mut NodeProcess) -> String {
         node.child.wait().unwrap();
-        node.ended().unwrap()
+        node.exit_status().unwrap()
     }
 
     #[test]
-    fn what_a_node_prints_is_in_its_log_from_run_to_run() {
+    fn output_is_appended_to_the_log_across_runs() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = shell(dir.path(), "echo one, $GYRE_MEMORY");
         assert_eq!(wait(&mut first), "exit status: 0");
         let mut second = shell(dir.path(), "echo two >&2; exit 3");
         assert_eq!(wait(&mut second), "exit status: 3");
-        assert_eq!(tail(&second.place.log()), "  one, 64mb\n  two\n");
+        assert_eq!(tail(&second.spec.log()), "  one, 64mb\n  two\n");
     }
 
     #[test]
-    fn a_node_is_asked_to_stop_before_it_is_killed() {
+    fn terminate_sends_sigterm_and_kill_sends_sigkill() {
         let dir = tempfile::tempdir().unwrap();
-        let mut obedient = shell(dir.path(), "exec sleep 100");
-        obedient.terminate();
-        assert!(wait(&mut obedient).contains("15"));
+        let mut terminated = shell(dir.path(), "exec sleep 100");
+        terminated.terminate();
+        assert!(wait(&mut terminated).contains("15"));
         let mut killed = shell(dir.path(), "exec sleep 100");
-        assert_eq!(killed.ended(), None);
+        assert_eq!(killed.exit_status(), None);
         killed.kill();
-        assert!(killed.ended().unwrap().contains('9'));
+        assert!(killed.exit_status().unwrap().contains('9'));
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_named() {
+    fn a_failed_spawn_names_the_node() {
         let dir = tempfile::tempdir().unwrap();
-        let place = DevNode { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
-        let Err(error) = NodeProcess::start(Path::new("/nonexistent"), &place, &[], "64mb".as_ref()) else {
+        let spec = DevNode { number: 7, port: 1, peer_port: 2, dir: dir.path().into() };
+        let Err(error) = NodeProcess::start(Path::new("/nonexistent"), &spec, &[], "64mb".as_ref()) else {
             panic!("there is no such program")
         };
         assert!(error.to_string().starts_with("cannot start node 7"), "{error}");

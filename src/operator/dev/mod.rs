@@ -18,17 +18,17 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use crate::config::{PEER_PORT_OFFSET, memory};
-use certificates::Certificates;
+use certificates::DevCertificates;
 use child::NodeProcess;
 
 /// Interval at which child processes and signals are polled.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the nodes may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between progress reports while the cluster bootstraps.
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Environment variables that are specific to one node, and so are not passed to the child processes.
-pub(crate) const VARIABLES_OF_ONE_NODE: &[&str] = &[
+pub(crate) const PER_NODE_VARIABLES: &[&str] = &[
     "GYRE_NODE_ID",
     "GYRE_RACK",
     "GYRE_ANNOUNCE_HOST",
@@ -47,7 +47,7 @@ const MEMORY_VARIABLE: &str = "GYRE_MEMORY";
 
 /// The options of `gyre dev`.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct DevOptions {
     /// Number of nodes, at least 1.
     pub nodes: u16,
     /// The client port of the first node.
@@ -66,14 +66,14 @@ pub enum DevError {
     #[error(
         "{nodes} nodes starting at port {port} need ports up to {port} + {nodes} + 10000, which exceeds 65535; choose a lower --port"
     )]
-    NoSuchPort {
+    PortOutOfRange {
         nodes: u16,
         /// The first port.
         port: u16,
     },
     /// A port is in use.
     #[error("port {port}, {purpose} of node {node}, is in use: {source}; choose other ports with --port")]
-    PortTaken {
+    PortInUse {
         port: u16,
         purpose: &'static str,
         /// The node's number, starting at 1.
@@ -81,11 +81,11 @@ pub enum DevError {
         source: io::Error,
     },
     /// A file, directory or process cannot be created.
-    #[error("cannot {what}: {source}")]
-    System { what: String, source: io::Error },
+    #[error("cannot {action}: {source}")]
+    System { action: String, source: io::Error },
     /// A node exited before the cluster had bootstrapped.
     #[error("node {node} exited before the cluster had bootstrapped ({status}); last lines of {log}:\n{tail}", log = .log.display())]
-    NodeEnded {
+    NodeExited {
         /// The node's number, starting at 1.
         node: u16,
         status: String,
@@ -94,7 +94,7 @@ pub enum DevError {
     },
     /// Every node has exited.
     #[error("all nodes have exited")]
-    AllEnded,
+    AllExited,
 }
 
 /// The ports and directory of one node of a dev cluster.
@@ -117,23 +117,27 @@ impl DevNode {
 ///
 /// # Errors
 /// [`DevError`]. All nodes are stopped before it is returned.
-pub fn run(options: &Options) -> Result<(), DevError> {
-    let system = |what: &str| {
-        let what = what.to_string();
-        move |source| DevError::System { what, source }
+pub fn run(options: &DevOptions) -> Result<(), DevError> {
+    let system = |action: &str| {
+        let action = action.to_string();
+        move |source| DevError::System { action, source }
     };
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(system("handle signals"))?;
     let program = std::env::current_exe().map_err(system("find this program"))?;
-    let places = places(options)?;
-    check_ports(&places)?;
-    let tls = options.has_tls.then(|| Certificates::prepare(&options.dir)).transpose();
+    let node_specs = node_specs(options)?;
+    check_ports(&node_specs)?;
+    let tls = options.has_tls.then(|| DevCertificates::prepare(&options.dir)).transpose();
     let tls = tls.map_err(system("generate certificates"))?;
-    let memory =
-        std::env::var_os(MEMORY_VARIABLE).unwrap_or_else(|| memory::part_of(places.len()).to_string().into());
+    let memory = std::env::var_os(MEMORY_VARIABLE)
+        .unwrap_or_else(|| memory::default_per_node(node_specs.len()).to_string().into());
     let mut nodes = Vec::new();
-    for place in &places {
-        match NodeProcess::start(&program, place, &arguments(options, &places, place, tls.as_ref()), &memory)
-        {
+    for spec in &node_specs {
+        match NodeProcess::start(
+            &program,
+            spec,
+            &arguments(options, &node_specs, spec, tls.as_ref()),
+            &memory,
+        ) {
             Ok(node) => nodes.push(node),
             Err(error) => {
                 stop(&mut nodes, &mut signals);
@@ -141,58 +145,58 @@ pub fn run(options: &Options) -> Result<(), DevError> {
             }
         }
     }
-    let result = supervise(&mut nodes, &places, tls.as_ref(), &mut signals);
+    let result = supervise(&mut nodes, &node_specs, tls.as_ref(), &mut signals);
     stop(&mut nodes, &mut signals);
     result
 }
 
-fn places(options: &Options) -> Result<Vec<DevNode>, DevError> {
-    let none = || DevError::NoSuchPort { nodes: options.nodes, port: options.port };
+fn node_specs(options: &DevOptions) -> Result<Vec<DevNode>, DevError> {
+    let out_of_range = || DevError::PortOutOfRange { nodes: options.nodes, port: options.port };
     let dir = std::path::absolute(&options.dir)
-        .map_err(|source| DevError::System { what: format!("find {}", options.dir.display()), source })?;
-    let place = |index: u16| {
-        let port = options.port.checked_add(index).ok_or_else(none)?;
-        let peer_port = port.checked_add(PEER_PORT_OFFSET).ok_or_else(none)?;
+        .map_err(|source| DevError::System { action: format!("find {}", options.dir.display()), source })?;
+    let spec_at = |index: u16| {
+        let port = options.port.checked_add(index).ok_or_else(out_of_range)?;
+        let peer_port = port.checked_add(PEER_PORT_OFFSET).ok_or_else(out_of_range)?;
         let number = index + 1;
         Ok(DevNode { number, port, peer_port, dir: dir.join(format!("node-{number}")) })
     };
-    (0..options.nodes).map(place).collect()
+    (0..options.nodes).map(spec_at).collect()
 }
 
 /// The flags of one node.
 fn arguments(
-    options: &Options,
-    places: &[DevNode],
-    place: &DevNode,
-    tls: Option<&Certificates>,
+    options: &DevOptions,
+    node_specs: &[DevNode],
+    spec: &DevNode,
+    tls: Option<&DevCertificates>,
 ) -> Vec<String> {
-    let seeds: Vec<String> = places.iter().map(|place| format!("127.0.0.1:{}", place.peer_port)).collect();
+    let seeds: Vec<String> = node_specs.iter().map(|spec| format!("127.0.0.1:{}", spec.peer_port)).collect();
     let mut arguments: Vec<String> = vec!["server".into()];
     for (flag, value) in [
-        ("--dir", place.dir.display().to_string()),
+        ("--dir", spec.dir.display().to_string()),
         ("--bind", "127.0.0.1".into()),
-        ("--port", if tls.is_some() { 0 } else { place.port }.to_string()),
-        ("--peer-port", place.peer_port.to_string()),
+        ("--port", if tls.is_some() { 0 } else { spec.port }.to_string()),
+        ("--peer-port", spec.peer_port.to_string()),
         ("--seeds", seeds.join(",")),
     ] {
         // A single node needs no seeds.
-        if flag != "--seeds" || places.len() > 1 {
+        if flag != "--seeds" || node_specs.len() > 1 {
             arguments.extend([flag.into(), value]);
         }
     }
     if let Some(tls) = tls {
-        arguments.extend(tls.flags(place.port));
+        arguments.extend(tls.flags(spec.port));
     }
     arguments.extend(options.server_flags.iter().cloned());
     arguments
 }
 
 /// Checks that every port can be bound, before any node is started.
-fn check_ports(places: &[DevNode]) -> Result<(), DevError> {
-    for place in places {
-        for (port, purpose) in [(place.port, "the client port"), (place.peer_port, "the peer port")] {
-            let node = place.number;
-            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|source| DevError::PortTaken {
+fn check_ports(node_specs: &[DevNode]) -> Result<(), DevError> {
+    for spec in node_specs {
+        for (port, purpose) in [(spec.port, "the client port"), (spec.peer_port, "the peer port")] {
+            let node = spec.number;
+            TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map_err(|source| DevError::PortInUse {
                 port,
                 purpose,
                 node,
@@ -206,32 +210,32 @@ fn check_ports(places: &[DevNode]) -> Result<(), DevError> {
 /// Waits for the cluster to bootstrap, and then until a signal arrives or all nodes have exited.
 fn supervise(
     nodes: &mut [NodeProcess],
-    places: &[DevNode],
-    tls: Option<&Certificates>,
+    node_specs: &[DevNode],
+    tls: Option<&DevCertificates>,
     signals: &mut Signals,
 ) -> Result<(), DevError> {
-    if !wait_for_ring(nodes, places, tls, signals)? {
+    if !wait_for_ring(nodes, node_specs, tls, signals)? {
         return Ok(());
     }
-    say(&how_to_connect(places, tls));
+    print(&connection_instructions(node_specs, tls));
     let mut dead = BTreeSet::new();
     while signals.pending().next().is_none() {
         for node in nodes.iter_mut() {
-            if let Some(status) = node.ended()
-                && dead.insert(node.place.number)
+            if let Some(status) = node.exit_status()
+                && dead.insert(node.spec.number)
             {
-                let (number, log) = (node.place.number, node.place.log());
-                say(&format!(
+                let (number, log) = (node.spec.number, node.spec.log());
+                print(&format!(
                     "Node {number} (port {}) has exited: {status}. Its log: {}\n",
-                    node.place.port,
+                    node.spec.port,
                     log.display()
                 ));
             }
         }
         if dead.len() == nodes.len() {
-            return Err(DevError::AllEnded);
+            return Err(DevError::AllExited);
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -239,29 +243,29 @@ fn supervise(
 /// Waits for the cluster to bootstrap. Returns `false` if a signal arrives first.
 fn wait_for_ring(
     nodes: &mut [NodeProcess],
-    places: &[DevNode],
-    tls: Option<&Certificates>,
+    node_specs: &[DevNode],
+    tls: Option<&DevCertificates>,
     signals: &mut Signals,
 ) -> Result<bool, DevError> {
-    say(&format!("Starting {} nodes, logs in {}\n", places.len(), log_pattern(places)));
+    print(&format!("Starting {} nodes, logs in {}\n", node_specs.len(), log_pattern(node_specs)));
     let started = Instant::now();
-    let mut next_report = REPORT_EVERY;
+    let mut next_report = REPORT_INTERVAL;
     let mut waiting: Vec<(&DevNode, String)> =
-        places.iter().map(|place| (place, String::from("starting"))).collect();
+        node_specs.iter().map(|spec| (spec, String::from("starting"))).collect();
     while signals.pending().next().is_none() {
         for node in nodes.iter_mut() {
-            if let Some(status) = node.ended() {
-                let (number, log) = (node.place.number, node.place.log());
-                return Err(DevError::NodeEnded { node: number, status, tail: child::tail(&log), log });
+            if let Some(status) = node.exit_status() {
+                let (number, log) = (node.spec.number, node.spec.log());
+                return Err(DevError::NodeExited { node: number, status, tail: child::tail(&log), log });
             }
         }
-        waiting.retain_mut(|(place, why)| match ready::check(place.port, tls, places.len()) {
+        waiting.retain_mut(|(spec, reason)| match ready::check(spec.port, tls, node_specs.len()) {
             Ok(()) => {
-                say(&format!("Node {} on port {} has joined the ring\n", place.number, place.port));
+                print(&format!("Node {} on port {} has joined the ring\n", spec.number, spec.port));
                 false
             }
-            Err(now) => {
-                *why = now;
+            Err(latest) => {
+                *reason = latest;
                 true
             }
         });
@@ -269,57 +273,57 @@ fn wait_for_ring(
             return Ok(true);
         }
         if started.elapsed() >= next_report {
-            next_report += REPORT_EVERY;
-            for (place, why) in &waiting {
-                say(&format!("Still waiting for node {} on port {}: {why}\n", place.number, place.port));
+            next_report += REPORT_INTERVAL;
+            for (spec, reason) in &waiting {
+                print(&format!("Still waiting for node {} on port {}: {reason}\n", spec.number, spec.port));
             }
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(false)
 }
 
 /// Stops all nodes: SIGTERM, a bounded wait, then SIGKILL. A second signal cuts the wait short.
 fn stop(nodes: &mut [NodeProcess], signals: &mut Signals) {
-    let running = nodes.iter_mut().filter_map(|node| node.ended().is_none().then_some(())).count();
+    let running = nodes.iter_mut().filter_map(|node| node.exit_status().is_none().then_some(())).count();
     if running == 0 {
         return;
     }
-    say(&format!("Stopping {running} nodes\n"));
+    print(&format!("Stopping {running} nodes\n"));
     nodes.iter_mut().for_each(NodeProcess::terminate);
     let started = Instant::now();
     while started.elapsed() < STOP_TIMEOUT && signals.pending().next().is_none() {
-        if nodes.iter_mut().all(|node| node.ended().is_some()) {
-            say("Stopped. The data is kept for the next run\n");
+        if nodes.iter_mut().all(|node| node.exit_status().is_some()) {
+            print("Stopped. The data is kept for the next run\n");
             return;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    for node in nodes.iter_mut().filter_map(|node| node.ended().is_none().then_some(node)) {
-        say(&format!("Node {} did not stop in time and was killed\n", node.place.number));
+    for node in nodes.iter_mut().filter_map(|node| node.exit_status().is_none().then_some(node)) {
+        print(&format!("Node {} did not stop in time and was killed\n", node.spec.number));
         node.kill();
     }
 }
 
-fn how_to_connect(places: &[DevNode], tls: Option<&Certificates>) -> String {
-    let tls = tls.map(Certificates::client_flags).unwrap_or_default();
+fn connection_instructions(node_specs: &[DevNode], tls: Option<&DevCertificates>) -> String {
+    let tls = tls.map(DevCertificates::client_flags).unwrap_or_default();
     let mut text = String::from("\nThe cluster is ready. Any node serves any key:\n");
-    for place in places {
-        text += &format!("  redis-cli{tls} -p {:<5}   node {}\n", place.port, place.number);
+    for spec in node_specs {
+        text += &format!("  redis-cli{tls} -p {:<5}   node {}\n", spec.port, spec.number);
     }
-    let port = places.first().map_or(6379, |place| place.port);
+    let port = node_specs.first().map_or(6379, |spec| spec.port);
     text += &format!("Nodes and ring:  gyre status{tls} --port {port}   gyre ring{tls} --port {port}\n");
     text += "Ctrl-C stops all nodes. Kill one to see that the others keep serving.\n\n";
     text
 }
 
-fn log_pattern(places: &[DevNode]) -> String {
-    let parent = places.first().and_then(|place| place.dir.parent()).unwrap_or(Path::new("."));
+fn log_pattern(node_specs: &[DevNode]) -> String {
+    let parent = node_specs.first().and_then(|spec| spec.dir.parent()).unwrap_or(Path::new("."));
     parent.join("node-*").join("log").display().to_string()
 }
 
 /// Prints to standard output. Ignores errors, so that a closed pipe does not stop the cluster.
-fn say(text: &str) {
+fn print(text: &str) {
     let mut out = io::stdout().lock();
     let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
 }
@@ -328,8 +332,8 @@ fn say(text: &str) {
 mod tests {
     use super::*;
 
-    fn options(nodes: u16, port: u16) -> Options {
-        Options {
+    fn options(nodes: u16, port: u16) -> DevOptions {
+        DevOptions {
             nodes,
             port,
             dir: "/d".into(),
@@ -339,11 +343,14 @@ mod tests {
     }
 
     #[test]
-    fn nodes_get_neighbouring_ports_and_the_same_seeds() {
+    fn nodes_get_consecutive_ports_and_the_same_seeds() {
         let options = options(3, 7000);
-        let places = places(&options).unwrap();
-        assert_eq!(places[2], DevNode { number: 3, port: 7002, peer_port: 17002, dir: "/d/node-3".into() });
-        let line = arguments(&options, &places, &places[1], None).join(" ");
+        let node_specs = node_specs(&options).unwrap();
+        assert_eq!(
+            node_specs[2],
+            DevNode { number: 3, port: 7002, peer_port: 17002, dir: "/d/node-3".into() }
+        );
+        let line = arguments(&options, &node_specs, &node_specs[1], None).join(" ");
         assert_eq!(
             line,
             "server --dir /d/node-2 --bind 127.0.0.1 --port 7001 --peer-port 17001 \
@@ -352,36 +359,36 @@ mod tests {
     }
 
     #[test]
-    fn one_node_alone_has_no_seeds() {
+    fn a_single_node_has_no_seeds() {
         let options = options(1, 7000);
-        let places = places(&options).unwrap();
-        assert!(!arguments(&options, &places, &places[0], None).contains(&"--seeds".to_string()));
+        let node_specs = node_specs(&options).unwrap();
+        assert!(!arguments(&options, &node_specs, &node_specs[0], None).contains(&"--seeds".to_string()));
     }
 
     #[test]
-    fn ports_beyond_the_last_are_refused() {
-        assert!(places(&options(3, 55_533)).is_ok());
-        assert!(matches!(places(&options(3, 55_534)), Err(DevError::NoSuchPort { .. })));
-        assert!(matches!(places(&options(3, 65_535)), Err(DevError::NoSuchPort { .. })));
+    fn ports_above_65535_are_rejected() {
+        assert!(node_specs(&options(3, 55_533)).is_ok());
+        assert!(matches!(node_specs(&options(3, 55_534)), Err(DevError::PortOutOfRange { .. })));
+        assert!(matches!(node_specs(&options(3, 65_535)), Err(DevError::PortOutOfRange { .. })));
     }
 
     #[test]
-    fn a_taken_port_is_named_with_its_node() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = taken.local_addr().unwrap().port();
-        let place = DevNode { number: 2, port, peer_port: 0, dir: "/d".into() };
-        let error = check_ports(&[place]).unwrap_err().to_string();
+    fn a_port_in_use_is_reported_with_its_node() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let spec = DevNode { number: 2, port, peer_port: 0, dir: "/d".into() };
+        let error = check_ports(&[spec]).unwrap_err().to_string();
         assert!(error.starts_with(&format!("port {port}, the client port of node 2, is in use")), "{error}");
     }
 
     #[test]
-    fn the_greeting_names_every_port() {
-        let places = places(&options(3, 7000)).unwrap();
-        let text = how_to_connect(&places, None);
+    fn the_connection_instructions_list_every_port() {
+        let node_specs = node_specs(&options(3, 7000)).unwrap();
+        let text = connection_instructions(&node_specs, None);
         for port in 7000..7003 {
             assert!(text.contains(&format!("redis-cli -p {port}")), "{text}");
         }
         assert!(text.contains("gyre status --port 7000"));
-        assert_eq!(log_pattern(&places), "/d/node-*/log");
+        assert_eq!(log_pattern(&node_specs), "/d/node-*/log");
     }
 }

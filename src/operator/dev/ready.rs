@@ -1,17 +1,17 @@
 //! Readiness check of a dev node, based on its `CLUSTER INFO`.
 
-use super::certificates::Certificates;
-use crate::operator::status::Target;
+use super::certificates::DevCertificates;
+use crate::operator::status::NodeClient;
 
 /// Checks that the local node on `port` serves a ring of at least `nodes` nodes. The error says why it does
 /// not.
-pub(super) fn check(port: u16, tls: Option<&Certificates>, nodes: usize) -> Result<(), String> {
-    let tls = tls.map(Certificates::as_client);
-    let target = Target { host: "127.0.0.1".into(), port, user: None, password: None, tls };
-    match target.ask(&["CLUSTER", "INFO"]) {
-        Ok(answer) => {
-            let text: String = redis::from_redis_value(answer).map_err(|error| error.to_string())?;
-            is_formed(&text, nodes)
+pub(super) fn check(port: u16, tls: Option<&DevCertificates>, nodes: usize) -> Result<(), String> {
+    let tls = tls.map(DevCertificates::as_client);
+    let target = NodeClient { host: "127.0.0.1".into(), port, user: None, password: None, tls };
+    match target.query(&["CLUSTER", "INFO"]) {
+        Ok(reply) => {
+            let text: String = redis::from_redis_value(reply).map_err(|error| error.to_string())?;
+            check_cluster_info(&text, nodes)
         }
         // The node responds but requires a password, so nothing more can be checked.
         Err(error) if error.to_string().contains("NOAUTH") => Ok(()),
@@ -19,7 +19,7 @@ pub(super) fn check(port: u16, tls: Option<&Certificates>, nodes: usize) -> Resu
     }
 }
 
-fn is_formed(cluster_info: &str, nodes: usize) -> Result<(), String> {
+fn check_cluster_info(cluster_info: &str, nodes: usize) -> Result<(), String> {
     let field = |name: &str| {
         let mut pairs = cluster_info.lines().filter_map(|line| line.split_once(':'));
         pairs.find(|(field, _)| *field == name).map_or("", |(_, value)| value.trim())
@@ -33,8 +33,12 @@ fn is_formed(cluster_info: &str, nodes: usize) -> Result<(), String> {
         return Err(format!("it knows {known} of {nodes} nodes"));
     }
     // Slots lack a live majority while the node is still connecting to its peers.
-    let waiting = field("cluster_slots_pfail");
-    if waiting == "0" { Ok(()) } else { Err(format!("{waiting} slots have no majority yet")) }
+    let slots_without_quorum = field("cluster_slots_pfail");
+    if slots_without_quorum == "0" {
+        Ok(())
+    } else {
+        Err(format!("{slots_without_quorum} slots have no majority yet"))
+    }
 }
 
 #[cfg(test)]
@@ -42,14 +46,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ring_has_formed_when_it_is_ok_and_knows_all_nodes() {
+    fn a_node_is_ready_when_its_state_is_ok_and_it_knows_all_nodes() {
         let info = |state: &str, known: usize, pfail: usize| {
             format!("cluster_state:{state}\r\ncluster_slots_pfail:{pfail}\r\ncluster_known_nodes:{known}\r\n")
         };
-        assert_eq!(is_formed(&info("ok", 3, 0), 3), Ok(()));
-        assert_eq!(is_formed(&info("ok", 2, 0), 3), Err("it knows 2 of 3 nodes".into()));
-        assert_eq!(is_formed(&info("ok", 3, 9), 3), Err("9 slots have no majority yet".into()));
-        assert_eq!(is_formed(&info("fail", 3, 0), 3), Err("cluster_state is 'fail'".into()));
-        assert!(is_formed("", 1).is_err());
+        assert_eq!(check_cluster_info(&info("ok", 3, 0), 3), Ok(()));
+        assert_eq!(check_cluster_info(&info("ok", 2, 0), 3), Err("it knows 2 of 3 nodes".into()));
+        assert_eq!(check_cluster_info(&info("ok", 3, 9), 3), Err("9 slots have no majority yet".into()));
+        assert_eq!(check_cluster_info(&info("fail", 3, 0), 3), Err("cluster_state is 'fail'".into()));
+        assert!(check_cluster_info("", 1).is_err());
     }
 }

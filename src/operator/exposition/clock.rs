@@ -1,6 +1,6 @@
 //! Clock metrics.
 
-use super::{Families, PeerGauges, float};
+use super::{MetricFamilies, PeerGauges, float};
 
 /// The state of this node's clock.
 #[derive(Clone, Copy, Debug, Default)]
@@ -12,31 +12,32 @@ pub struct ClockGauges {
     /// How far the node's latest timestamp is ahead of the current time, in milliseconds.
     pub ahead_ms: u64,
     /// Messages rejected because the sender's clock was too far ahead.
-    pub refusals: u64,
+    pub rejections: u64,
 }
 
 /// Adds the metrics of this node's clock.
-pub(super) fn add(out: &mut Families, clock: &ClockGauges) {
+pub(super) fn add(out: &mut MetricFamilies, clock: &ClockGauges) {
     let agreed = u64::from(clock.agreed);
     out.gauge("gyre_clock_trusted", "1 when the node trusts its own wall clock.", agreed);
     let help = "Correction that the node adds to its wall clock.";
-    out.real_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
-    let help = "How far the node's latest timestamp is in the future; peers reject more than max-clock-drift.";
-    out.real_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
+    out.float_gauges("gyre_clock_correction_seconds", help, [(&[][..], seconds(clock.correction_us))]);
+    let help =
+        "How far the node's latest timestamp is in the future; peers reject more than max-clock-drift.";
+    out.float_gauges("gyre_clock_hlc_ahead_seconds", help, [(&[][..], float(clock.ahead_ms) / 1e3)]);
     let help = "Messages rejected because the sender's clock was too far ahead.";
-    out.counter("gyre_clock_rejections_total", help, clock.refusals);
+    out.counter("gyre_clock_rejections_total", help, clock.rejections);
 }
 
-pub(super) fn add_peers(out: &mut Families, peers: &[PeerGauges]) {
+pub(super) fn add_peers(out: &mut MetricFamilies, peers: &[PeerGauges]) {
     let labels: Vec<_> = peers.iter().map(|peer| ([("peer", peer.node.as_str())], peer)).collect();
-    let skew = |of: fn((i64, u64)) -> i64| {
+    let skew = |select: fn((i64, u64)) -> i64| {
         let known = labels.iter().filter_map(|(labels, peer)| Some((labels, peer.clock_skew_us?)));
-        known.map(move |(labels, skew)| (&labels[..], seconds(of(skew))))
+        known.map(move |(labels, skew)| (&labels[..], seconds(select(skew))))
     };
     let help = "How far the wall clock of the peer is ahead of this node's.";
-    out.real_gauges("gyre_peer_clock_skew_seconds", help, skew(|(ahead, _)| ahead));
+    out.float_gauges("gyre_peer_clock_skew_seconds", help, skew(|(ahead, _)| ahead));
     let help = "Error bound of gyre_peer_clock_skew_seconds, based on the round-trip time and age of the measurement.";
-    out.real_gauges("gyre_peer_clock_skew_error_seconds", help, skew(|(_, error)| error.cast_signed()));
+    out.float_gauges("gyre_peer_clock_skew_error_seconds", help, skew(|(_, error)| error.cast_signed()));
 }
 
 fn seconds(micros: i64) -> f64 {
@@ -49,11 +50,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn skews_are_told_of_peers_that_were_measured_and_in_seconds() {
-        let mut out = Families::default();
+    fn skew_is_reported_in_seconds_and_only_for_measured_peers() {
+        let mut out = MetricFamilies::default();
         add(
             &mut out,
-            &ClockGauges { agreed: false, correction_us: -3_600_000_000, ahead_ms: 7, refusals: 2 },
+            &ClockGauges { agreed: false, correction_us: -3_600_000_000, ahead_ms: 7, rejections: 2 },
         );
         let peer =
             |node: &str, clock_skew_us| PeerGauges { node: node.into(), clock_skew_us, ..Default::default() };

@@ -8,9 +8,9 @@ pub(super) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 /// Metric families, in the order they were added.
 #[derive(Default)]
-pub(super) struct Families(pub(super) Vec<MetricFamily>);
+pub(super) struct MetricFamilies(pub(super) Vec<MetricFamily>);
 
-impl Families {
+impl MetricFamilies {
     pub(super) fn counter(&mut self, name: &str, help: &str, value: u64) {
         self.counters(name, help, [(&[][..], value)]);
     }
@@ -28,7 +28,7 @@ impl Families {
         let metrics = series.into_iter().map(|(labels, value)| {
             let mut counter = Counter::default();
             counter.set_value(float(value));
-            let mut metric = labelled(labels);
+            let mut metric = with_labels(labels);
             metric.set_counter(counter);
             metric
         });
@@ -41,10 +41,10 @@ impl Families {
         help: &str,
         series: impl IntoIterator<Item = (Labels<'a>, u64)>,
     ) {
-        self.real_gauges(name, help, series.into_iter().map(|(labels, value)| (labels, float(value))));
+        self.float_gauges(name, help, series.into_iter().map(|(labels, value)| (labels, float(value))));
     }
 
-    pub(super) fn real_gauges<'a>(
+    pub(super) fn float_gauges<'a>(
         &mut self,
         name: &str,
         help: &str,
@@ -53,7 +53,7 @@ impl Families {
         let metrics = series.into_iter().map(|(labels, value)| {
             let mut gauge = Gauge::default();
             gauge.set_value(value);
-            let mut metric = labelled(labels);
+            let mut metric = with_labels(labels);
             metric.set_gauge(gauge);
             metric
         });
@@ -83,7 +83,7 @@ impl Families {
 }
 
 /// A metric with these labels and no value yet.
-pub(super) fn labelled(labels: Labels<'_>) -> Metric {
+pub(super) fn with_labels(labels: Labels<'_>) -> Metric {
     let pair = |(name, value): &(&str, &str)| {
         let mut pair = LabelPair::default();
         pair.set_name((*name).into());

@@ -2,15 +2,19 @@
 
 use gyre_cluster::repair::{PairState, RepairStatus};
 
-use super::Families;
+use super::MetricFamilies;
 
 /// Adds the metric families. `oldest_seconds` is the time since the least recently repaired slot completed
 /// anti-entropy.
-pub(super) fn add(out: &mut Families, status: &RepairStatus, oldest_seconds: Option<u64>) {
+pub(super) fn add(out: &mut MetricFamilies, status: &RepairStatus, oldest_seconds: Option<u64>) {
     let totals = &status.totals;
-    let ends =
+    let outcomes =
         [(&[("outcome", "completed")][..], totals.completed), (&[("outcome", "failed")][..], totals.failed)];
-    out.counters("gyre_repair_sessions_total", "Anti-entropy sessions initiated by this node, by outcome.", ends);
+    out.counters(
+        "gyre_repair_sessions_total",
+        "Anti-entropy sessions initiated by this node, by outcome.",
+        outcomes,
+    );
     let rows =
         [(&[("direction", "out")][..], totals.rows_sent), (&[("direction", "in")][..], totals.rows_received)];
     out.counters("gyre_repair_rows_total", "Rows sent and received by anti-entropy.", rows);
@@ -21,18 +25,30 @@ pub(super) fn add(out: &mut Families, status: &RepairStatus, oldest_seconds: Opt
     out.counters("gyre_repair_bytes_total", "Bytes of anti-entropy messages.", bytes);
     let ranges = totals.ranges_compared;
     out.counter("gyre_repair_compared_ranges_total", "Ranges whose Merkle digests were compared.", ranges);
-    out.counter("gyre_repair_compared_keys_total", "Keys that were compared individually.", totals.keys_compared);
-    out.counter("gyre_repair_served_requests_total", "Requests served for anti-entropy sessions initiated by peers.", totals.served);
+    out.counter(
+        "gyre_repair_compared_keys_total",
+        "Keys that were compared individually.",
+        totals.keys_compared,
+    );
+    out.counter(
+        "gyre_repair_served_requests_total",
+        "Requests served for anti-entropy sessions initiated by peers.",
+        totals.served,
+    );
     let help = "Slots whose orphaned rows this node has handed off to their replicas.";
-    out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.strays);
+    out.counter("gyre_repair_orphaned_slots_transferred_total", help, totals.orphaned_slots);
     let running = |state: &PairState| matches!(state, PairState::Running { .. });
     let running = status.pairs.iter().filter(|pair| running(&pair.state)).count();
-    out.gauge("gyre_repair_sessions_running", "Running anti-entropy sessions initiated by this node.", running as u64);
-    out.gauge("gyre_repair_marked_slots", "Slots marked for repair because a hint was dropped.", status.marked as u64);
-    let help = "Time since the least recently repaired slot completed anti-entropy.";
-    out.gauges(
-        "gyre_repair_age_seconds",
-        help,
-        oldest_seconds.map(|seconds| (&[][..], seconds)),
+    out.gauge(
+        "gyre_repair_sessions_running",
+        "Running anti-entropy sessions initiated by this node.",
+        running as u64,
     );
+    out.gauge(
+        "gyre_repair_marked_slots",
+        "Slots marked for repair because a hint was dropped.",
+        status.marked as u64,
+    );
+    let help = "Time since the least recently repaired slot completed anti-entropy.";
+    out.gauges("gyre_repair_age_seconds", help, oldest_seconds.map(|seconds| (&[][..], seconds)));
 }

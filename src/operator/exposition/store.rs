@@ -1,11 +1,11 @@
 //! Storage metrics: the row cache, RocksDB, Merkle trees and corruption.
 
 use gyre_storage::tree::TreeStats;
-use gyre_storage::{DamageStats, StoreStats};
+use gyre_storage::{CorruptionStats, StoreStats};
 
-use super::Families;
+use super::MetricFamilies;
 
-pub(super) fn add(out: &mut Families, stats: &StoreStats) {
+pub(super) fn add(out: &mut MetricFamilies, stats: &StoreStats) {
     let StoreStats {
         commits,
         rows_committed,
@@ -15,28 +15,52 @@ pub(super) fn add(out: &mut Families, stats: &StoreStats) {
         cache_entries,
         cache_bytes,
         tree,
-        damage,
+        corruption,
         disk,
         engine,
     } = stats;
-    out.gauge("gyre_disk_free_bytes", "Free space on the store's disk, minus the size of the memtables.", disk.free);
-    out.gauge("gyre_disk_reserve_bytes", "Free space below which writes of values are rejected.", disk.reserve);
-    out.gauge("gyre_disk_full", "1 while writes of values are rejected for lack of disk space.", u64::from(disk.is_full));
+    out.gauge(
+        "gyre_disk_free_bytes",
+        "Free space on the store's disk, minus the size of the memtables.",
+        disk.free,
+    );
+    out.gauge(
+        "gyre_disk_reserve_bytes",
+        "Free space below which writes of values are rejected.",
+        disk.reserve,
+    );
+    out.gauge(
+        "gyre_disk_full",
+        "1 while writes of values are rejected for lack of disk space.",
+        u64::from(disk.is_full),
+    );
     trees(out, tree);
-    damages(out, damage);
+    corruption_metrics(out, corruption);
     out.counter("gyre_store_commits_total", "Batches committed.", *commits);
     out.counter("gyre_store_rows_committed_total", "Rows committed.", *rows_committed);
     out.counter("gyre_row_cache_hits_total", "Reads served from the row cache.", *cache_hits);
     out.counter("gyre_row_cache_absent_total", "Reads of keys that were known to be absent.", *cache_absent);
-    out.counter("gyre_row_cache_misses_total", "Reads that missed the row cache and went to RocksDB.", *cache_misses);
+    out.counter(
+        "gyre_row_cache_misses_total",
+        "Reads that missed the row cache and went to RocksDB.",
+        *cache_misses,
+    );
     out.gauge("gyre_row_cache_entries", "Keys in the row cache.", *cache_entries);
     out.gauge("gyre_row_cache_bytes", "Bytes in the row cache.", *cache_bytes);
-    out.gauge("gyre_rocksdb_rows", "Estimated number of rows, including old versions.", engine.rows_estimated);
+    out.gauge(
+        "gyre_rocksdb_rows",
+        "Estimated number of rows, including old versions.",
+        engine.rows_estimated,
+    );
     out.gauge("gyre_rocksdb_memtable_bytes", "Bytes in memtables.", engine.memtable_bytes);
     out.gauge("gyre_rocksdb_table_bytes", "Bytes in live table files.", engine.table_bytes);
     out.gauge("gyre_rocksdb_block_cache_bytes", "Bytes in the block cache.", engine.block_cache_bytes);
     let readers = engine.table_readers_bytes;
-    out.gauge("gyre_rocksdb_table_readers_bytes", "Bytes of indexes and filters outside the block cache.", readers);
+    out.gauge(
+        "gyre_rocksdb_table_readers_bytes",
+        "Bytes of indexes and filters outside the block cache.",
+        readers,
+    );
     let levels: Vec<(String, u64)> =
         engine.files_at_level.iter().enumerate().map(|(level, files)| (level.to_string(), *files)).collect();
     let levels: Vec<_> = levels.iter().map(|(level, files)| ([("level", level.as_str())], *files)).collect();
@@ -46,14 +70,18 @@ pub(super) fn add(out: &mut Families, stats: &StoreStats) {
         levels.iter().map(|(labels, files)| (&labels[..], *files)),
     );
     let pending = engine.compaction_pending_bytes;
-    out.gauge("gyre_rocksdb_compaction_pending_bytes", "Estimated bytes that pending compactions must rewrite.", pending);
+    out.gauge(
+        "gyre_rocksdb_compaction_pending_bytes",
+        "Estimated bytes that pending compactions must rewrite.",
+        pending,
+    );
     out.gauge("gyre_rocksdb_compactions_running", "Compactions running.", engine.compactions_running);
     out.gauge("gyre_rocksdb_flushes_running", "Flushes running.", engine.flushes_running);
-    let slowed = engine.delayed_write_rate;
+    let delayed_rate = engine.delayed_write_rate;
     out.gauge(
         "gyre_rocksdb_delayed_write_bytes_per_second",
         "Rate to which writes are throttled, in bytes per second; 0 if they are not throttled.",
-        slowed,
+        delayed_rate,
     );
     let stopped = u64::from(engine.write_stopped);
     out.gauge("gyre_rocksdb_write_stopped", "1 while writes wait for compaction.", stopped);
@@ -61,14 +89,18 @@ pub(super) fn add(out: &mut Families, stats: &StoreStats) {
     out.counter("gyre_rocksdb_background_errors_total", "Errors of flushes and compactions.", errors);
 }
 
-fn trees(out: &mut Families, tree: &TreeStats) {
+fn trees(out: &mut MetricFamilies, tree: &TreeStats) {
     out.gauge("gyre_merkle_keys", "Keys in the Merkle trees, including deleted keys.", tree.keys);
     out.gauge("gyre_merkle_leaves", "Leaves of the Merkle trees.", tree.leaves);
     out.gauge("gyre_merkle_bytes", "Bytes of the Merkle trees on disk, before compression.", tree.bytes);
     let dirty = tree.dirty_segments;
     out.gauge("gyre_merkle_dirty_segments", "Segments (1/16 of a slot each) that must be rehashed.", dirty);
     let stale = tree.stale_slots;
-    out.gauge("gyre_merkle_stale_slots", "Slots without a usable Merkle tree, which must be fully rehashed.", stale);
+    out.gauge(
+        "gyre_merkle_stale_slots",
+        "Slots without a usable Merkle tree, which must be fully rehashed.",
+        stale,
+    );
     let marks = tree.marks_written;
     out.counter("gyre_merkle_dirty_marks_total", "Dirty-segment markers written by commits.", marks);
     let segments = tree.segments_hashed;
@@ -76,17 +108,25 @@ fn trees(out: &mut Families, tree: &TreeStats) {
     out.counter("gyre_merkle_hashed_keys_total", "Keys rehashed.", tree.keys_hashed);
 }
 
-fn damages(out: &mut Families, damage: &DamageStats) {
-    let errors = damage.errors;
-    out.counter("gyre_corruption_errors_total", "Reads and compactions that found a checksum mismatch.", errors);
-    let waiting = u64::from(damage.is_waiting);
-    out.gauge("gyre_salvage_pending", "1 while a salvage of the corrupted store is pending.", waiting);
-    let mended = damage.times_mended;
+fn corruption_metrics(out: &mut MetricFamilies, corruption: &CorruptionStats) {
+    let errors = corruption.errors;
     out.counter(
-        "gyre_salvages_total",
-        "Times that the store was salvaged after corruption.",
-        mended,
+        "gyre_corruption_errors_total",
+        "Reads and compactions that found a checksum mismatch.",
+        errors,
     );
-    let slots = damage.incomplete_slots;
-    out.gauge("gyre_incomplete_slots", "Slots that serve no replica reads until anti-entropy has completed.", slots);
+    let salvage_pending = u64::from(corruption.needs_salvage);
+    out.gauge(
+        "gyre_salvage_pending",
+        "1 while a salvage of the corrupted store is pending.",
+        salvage_pending,
+    );
+    let salvages = corruption.salvages;
+    out.counter("gyre_salvages_total", "Times that the store was salvaged after corruption.", salvages);
+    let slots = corruption.incomplete_slots;
+    out.gauge(
+        "gyre_incomplete_slots",
+        "Slots that serve no replica reads until anti-entropy has completed.",
+        slots,
+    );
 }

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use redis::RedisError;
 
 use super::UNFINISHED;
-use crate::operator::status::StatusError;
+use crate::operator::status::CliError;
 
 /// The reason why an import or export failed or is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
     /// The cluster is unreachable or rejects writes.
     #[error("{0}. Data already written is kept, and it is safe to run the command again")]
-    Cluster(#[from] StatusError),
+    Cluster(#[from] CliError),
     /// The source server is unreachable or returned an error.
     #[error("{name}: {reason}")]
     Server { name: String, reason: String },
@@ -27,7 +27,7 @@ pub enum ImportError {
     #[error("{}: the manifest is empty or corrupt; nothing was imported", file.display())]
     BadManifest { file: PathBuf },
     #[error("{}: Gyre does not support the SWAPDB in this file; run BGREWRITEAOF first, or import a dump.rdb", file.display())]
-    Swaps { file: PathBuf },
+    UnsupportedSwapDb { file: PathBuf },
     /// The source is neither a URL nor an existing file.
     #[error("{name}: No such file or directory. To import from a server, use redis://HOST:PORT")]
     NoSource { name: String },
@@ -51,8 +51,8 @@ pub enum ImportError {
 
 impl ImportError {
     pub(super) fn server(name: &str, error: &RedisError) -> ImportError {
-        let late = "the server timed out; if the URL is rediss://, check that the port uses TLS";
-        let reason = if error.is_timeout() { late.to_string() } else { error.to_string() };
+        let timeout_hint = "the server timed out; if the URL is rediss://, check that the port uses TLS";
+        let reason = if error.is_timeout() { timeout_hint.to_string() } else { error.to_string() };
         ImportError::Server { name: name.to_string(), reason }
     }
 

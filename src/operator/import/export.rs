@@ -6,45 +6,45 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Instant;
 
-use gyre_rdb::Writer;
+use gyre_rdb::RdbWriter;
 
-use super::server::{Expiries, TEMPLATE, databases, each_key, libraries};
-use super::{ImportError, Tally, bar, sink};
-use crate::operator::status::Target;
+use super::server::{ExpirySource, TEMPLATE, databases, for_each_key, libraries};
+use super::{ImportError, ImportSummary, progress_bar, sink};
+use crate::operator::status::NodeClient;
 
 /// Writes all keys and functions to an RDB file, which appears at `path` only once it is complete.
-pub fn export(target: &Target, path: &Path) -> Result<(), ImportError> {
-    let began = Instant::now();
+pub fn export(target: &NodeClient, path: &Path) -> Result<(), ImportError> {
+    let started = Instant::now();
     let mut part = path.as_os_str().to_owned();
     part.push(".part");
     let part = Path::new(&part);
-    let written = write(target, part).and_then(|tally| {
+    let written = write(target, part).and_then(|summary| {
         fs::rename(part, path).map_err(ImportError::io(path))?;
-        Ok(tally)
+        Ok(summary)
     });
     if written.is_err() {
         // Best-effort cleanup: the file may not exist, and the original error is reported below.
         let _ = fs::remove_file(part);
     }
-    println!("{} in {:.1} s", written?.text(), began.elapsed().as_secs_f64());
+    println!("{} in {:.1} s", written?.text(), started.elapsed().as_secs_f64());
     Ok(())
 }
 
-fn write(target: &Target, path: &Path) -> Result<Tally, ImportError> {
+fn write(target: &NodeClient, path: &Path) -> Result<ImportSummary, ImportError> {
     let name = format!("{}:{}", target.host, target.port);
     let mut connection = sink::connect(target)?;
     let io = ImportError::io(path);
     // Owner-only access: the file contains all keys.
     let created = File::options().write(true).create(true).truncate(true).mode(0o600).open(path);
-    let mut file = Writer::new(BufWriter::new(created.map_err(&io)?)).map_err(&io)?;
+    let mut file = RdbWriter::new(BufWriter::new(created.map_err(&io)?)).map_err(&io)?;
     for library in libraries(&mut connection).map_err(|error| target.error(&error))? {
         file.library(&library).map_err(&io)?;
     }
     let (databases, keys) = databases(&mut connection).map_err(|error| target.error(&error))?;
-    let (bar, mut tally) = (bar(keys, TEMPLATE), Tally::default());
+    let (bar, mut summary) = (progress_bar(keys, TEMPLATE), ImportSummary::default());
     for db in databases {
-        each_key(&mut connection, &name, (db, Expiries::Relative { skew_ms: 0 }), &bar, |key| {
-            tally.keys += 1;
+        for_each_key(&mut connection, &name, (db, ExpirySource::Relative { skew_ms: 0 }), &bar, |key| {
+            summary.keys += 1;
             let written = file.entry(db, &key.name, key.expiry_ms, &key.payload);
             written.map_err(|error| ImportError::file(path, error))
         })?;
@@ -53,5 +53,5 @@ fn write(target: &Target, path: &Path) -> Result<Tally, ImportError> {
     output.flush().map_err(&io)?;
     output.get_ref().sync_all().map_err(&io)?;
     bar.finish_and_clear();
-    Ok(tally)
+    Ok(summary)
 }

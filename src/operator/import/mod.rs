@@ -26,7 +26,7 @@ pub use error::ImportError;
 pub use export::export;
 pub use staging::{SUPERVISOR_COMMAND, supervise};
 
-use super::status::Target;
+use super::status::NodeClient;
 
 /// The summary repeats at most this many failures. Each one is also printed when it occurs.
 const EXAMPLES_MAX: usize = 10;
@@ -39,10 +39,10 @@ const UNFINISHED: &str = "The import is unfinished: keys are missing, but every 
 
 /// Counts of imported, skipped and failed keys and commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct ImportSummary {
     keys: u64,
     /// Keys that already existed and were left unchanged.
-    pub kept: u64,
+    pub existing: u64,
     commands: u64,
     failed: u64,
     /// The first few failures, with their reasons.
@@ -51,24 +51,24 @@ pub struct Tally {
     incomplete: HashSet<(u64, Vec<u8>)>,
 }
 
-impl Tally {
-    fn fail(&mut self, what: &[u8], why: &str) {
+impl ImportSummary {
+    fn fail(&mut self, name: &[u8], reason: &str) {
         self.failed += 1;
-        let line = format!("{}: {why}", String::from_utf8_lossy(what));
+        let line = format!("{}: {reason}", String::from_utf8_lossy(name));
         eprintln!("failed: {line}");
         if self.examples.len() < EXAMPLES_MAX {
             self.examples.push(line);
         }
     }
 
-    fn fail_key(&mut self, db: u64, key: &[u8], why: &str) {
-        self.fail(key, why);
+    fn fail_key(&mut self, db: u64, key: &[u8], reason: &str) {
+        self.fail(key, reason);
         self.incomplete.insert((db, key.to_vec()));
     }
 
-    pub fn add(&mut self, other: Tally) {
+    pub fn add(&mut self, other: ImportSummary) {
         self.keys += other.keys;
-        self.kept += other.kept;
+        self.existing += other.existing;
         self.commands += other.commands;
         self.failed += other.failed;
         self.incomplete.extend(other.incomplete);
@@ -89,8 +89,8 @@ impl Tally {
         if self.commands > 0 {
             text += &format!(", {} commands", HumanCount(self.commands));
         }
-        if self.kept > 0 {
-            text += &format!("; {} more already existed", HumanCount(self.kept));
+        if self.existing > 0 {
+            text += &format!("; {} more already existed", HumanCount(self.existing));
         }
         text
     }
@@ -98,8 +98,8 @@ impl Tally {
 
 /// Imports all keys from `source`: a server URL, an RDB file, an append-only file or its directory. With
 /// `keep_existing`, existing keys are not replaced.
-pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportError> {
-    let began = Instant::now();
+pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<(), ImportError> {
+    let started = Instant::now();
     let is_server = source.contains("://");
     if !is_server && !Path::new(source).try_exists().map_err(ImportError::io(source.as_ref()))? {
         return Err(ImportError::NoSource { name: source.to_string() });
@@ -108,13 +108,13 @@ pub fn import(target: &Target, source: &str, keeps: bool) -> Result<(), ImportEr
     // A wrong address or password should not be found only after a long replay.
     target.connect()?;
     eprintln!("{NOTICE}");
-    let tally = if is_server {
-        server::import(target, source, keeps).map_err(ImportError::unfinished)?
+    let summary = if is_server {
+        server::import(target, source, keep_existing).map_err(ImportError::unfinished)?
     } else {
-        files::import(target, source.as_ref(), keeps)?
+        files::import(target, source.as_ref(), keep_existing)?
     };
-    println!("{} in {:.1} s", tally.text(), began.elapsed().as_secs_f64());
-    tally.check()
+    println!("{} in {:.1} s", summary.text(), started.elapsed().as_secs_f64());
+    summary.check()
 }
 
 /// Makes SIGINT and SIGTERM print the state of the import before they end the process. Nothing has to be undone.
@@ -131,7 +131,7 @@ fn report_signals() -> std::io::Result<()> {
 }
 
 /// Creates a progress bar from `template`. It is drawn only on a terminal.
-pub fn bar(length: u64, template: &str) -> ProgressBar {
+pub fn progress_bar(length: u64, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
     ProgressBar::new(length).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
@@ -141,12 +141,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tallies_add_up_and_show_some_failures() {
-        let mut tally = Tally { keys: 1_000, kept: 2, ..Tally::default() };
-        (0..20).for_each(|number| tally.fail(format!("key{number}").as_bytes(), "no"));
-        tally.add(tally.clone());
-        assert_eq!((tally.failed, tally.examples.len()), (40, EXAMPLES_MAX));
-        assert_eq!(tally.examples[0], "key0: no");
-        assert_eq!(tally.text(), "2,000 keys; 4 more already existed");
+    fn summaries_add_up_and_keep_a_few_example_failures() {
+        let mut summary = ImportSummary { keys: 1_000, existing: 2, ..ImportSummary::default() };
+        (0..20).for_each(|number| summary.fail(format!("key{number}").as_bytes(), "no"));
+        summary.add(summary.clone());
+        assert_eq!((summary.failed, summary.examples.len()), (40, EXAMPLES_MAX));
+        assert_eq!(summary.examples[0], "key0: no");
+        assert_eq!(summary.text(), "2,000 keys; 4 more already existed");
     }
 }

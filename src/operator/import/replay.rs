@@ -11,15 +11,15 @@ use std::io::BufRead;
 use std::path::Path;
 
 use gyre_protocol::{Args, OwnedArgs};
-use gyre_rdb::{Commands, Error};
+use gyre_rdb::{AofReader, Error};
 use redis::{Cmd, Connection, ConnectionLike, ServerError, Value};
 
-use super::server::{self, Expiries};
-use super::sink::{self, Sink, is_about_key};
+use super::server::{self, ExpirySource};
+use super::sink::{self, Sink, is_permanent};
 use super::staging::Staging;
-use super::{ImportError, Tally, bar};
+use super::{ImportError, ImportSummary, progress_bar};
 use crate::client::table::{self, Command};
-use crate::operator::status::Target;
+use crate::operator::status::NodeClient;
 
 /// A thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
@@ -34,10 +34,10 @@ const BATCH_BYTES: usize = 1 << 20;
 const STAGING_NAME: &str = "the staging node";
 
 /// A command's name and arguments.
-type Words = Vec<Vec<u8>>;
+type CommandArgs = Vec<Vec<u8>>;
 
 /// The replay of one append-only file, which may consist of several files.
-pub(super) struct Replay {
+pub(super) struct AofReplay {
     connection: Connection,
     staging: Staging,
     /// The selected database.
@@ -48,67 +48,67 @@ pub(super) struct Replay {
     pending: Vec<(u64, OwnedArgs)>,
 }
 
-impl Replay {
-    pub(super) fn begin() -> Result<Replay, ImportError> {
+impl AofReplay {
+    pub(super) fn start() -> Result<AofReplay, ImportError> {
         let staging = Staging::start()?;
         let connection = sink::connect(&staging.target).map_err(ImportError::staging)?;
-        Ok(Replay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
+        Ok(AofReplay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
     }
 
     /// The staging node, for the keys of a snapshot that precedes the commands. Their deadlines must be [postponed].
-    pub(super) fn node(&self) -> &Target {
+    pub(super) fn node(&self) -> &NodeClient {
         &self.staging.target
     }
 
     /// Runs `commands`. As in Redis, a truncated last command is ignored, and so is a last transaction without `EXEC`.
     pub(super) fn run<R: BufRead>(
         &mut self,
-        commands: Commands<R>,
+        commands: AofReader<R>,
         file: &Path,
-        tally: &mut Tally,
+        summary: &mut ImportSummary,
     ) -> Result<(), ImportError> {
         // The node has no other client, so a transaction's commands run one by one, and each gets its own reply.
-        let mut transaction: Option<Vec<Words>> = None;
+        let mut transaction: Option<Vec<CommandArgs>> = None;
         for command in commands {
-            let words = match command {
-                Ok(words) => words,
+            let argv = match command {
+                Ok(argv) => argv,
                 Err(Error::Truncated) => {
                     eprintln!("{}: the last command is truncated, and is skipped", file.display());
                     break;
                 }
                 Err(error) => return Err(ImportError::file(file, error)),
             };
-            let Some(name) = words.first() else { continue };
-            if is(name, "multi") {
+            let Some(name) = argv.first() else { continue };
+            if is_keyword(name, "multi") {
                 transaction.get_or_insert_default();
-            } else if is(name, "exec") {
-                transaction.take().into_iter().flatten().try_for_each(|words| self.push(words, tally))?;
+            } else if is_keyword(name, "exec") {
+                transaction.take().into_iter().flatten().try_for_each(|argv| self.push(argv, summary))?;
             } else if let Some(queued) = &mut transaction {
-                queued.push(words);
+                queued.push(argv);
             } else {
-                self.push(words, tally)?;
+                self.push(argv, summary)?;
             }
         }
         if transaction.is_some() {
             eprintln!("{}: the last transaction has no EXEC, and is skipped", file.display());
         }
-        self.flush(tally)
+        self.flush(summary)
     }
 
-    fn push(&mut self, mut words: Words, tally: &mut Tally) -> Result<(), ImportError> {
-        if let [name, db] = words.as_slice()
-            && is(name, "select")
+    fn push(&mut self, mut argv: CommandArgs, summary: &mut ImportSummary) -> Result<(), ImportError> {
+        if let [name, db] = argv.as_slice()
+            && is_keyword(name, "select")
         {
             self.db = number(db).unwrap_or(self.db);
         }
-        postpone_deadline(&mut words);
-        Cmd::new().arg(&words).write_packed_command(&mut self.packed);
-        self.pending.push((self.db, words.iter().collect()));
+        postpone_deadline(&mut argv);
+        Cmd::new().arg(&argv).write_packed_command(&mut self.packed);
+        self.pending.push((self.db, argv.iter().collect()));
         let is_full = self.pending.len() >= BATCH_COMMANDS || self.packed.len() >= BATCH_BYTES;
-        if is_full { self.flush(tally) } else { Ok(()) }
+        if is_full { self.flush(summary) } else { Ok(()) }
     }
 
-    fn flush(&mut self, tally: &mut Tally) -> Result<(), ImportError> {
+    fn flush(&mut self, summary: &mut ImportSummary) -> Result<(), ImportError> {
         if self.pending.is_empty() {
             return Ok(());
         }
@@ -117,35 +117,35 @@ impl Replay {
         for ((db, command), reply) in self.pending.drain(..).zip(replies.map_err(ImportError::staging)?) {
             let args = command.args();
             let label = || args.iter().take(2).collect::<Vec<_>>().join(&b' ');
-            let (mut why, is_wrong) = match reply {
+            let (mut reason, is_diverged) = match reply {
                 // After a rejected SELECT the following commands would change another database.
-                Value::ServerError(error) if !is_about_key(&error) || is(args.arg(0), "select") => {
+                Value::ServerError(error) if !is_permanent(&error) || is_keyword(args.arg(0), "select") => {
                     return Err(ImportError::staging(format!(
                         "{}: {error}",
                         String::from_utf8_lossy(&label())
                     )));
                 }
-                _ if reads_any(db, args, &tally.incomplete) => {
+                _ if reads_incomplete_key(db, args, &summary.incomplete) => {
                     ("the command reads a key that is skipped".into(), true)
                 }
                 Value::ServerError(error) => (sink::text(&error), !fails_in_redis_too(&error)),
                 _ => {
-                    tally.commands += 1;
+                    summary.commands += 1;
                     continue;
                 }
             };
-            for (db, key) in written_keys(db, args).into_iter().filter(|_| is_wrong) {
-                why += &match key == args.arg(1) {
+            for (db, key) in written_keys(db, args).into_iter().filter(|_| is_diverged) {
+                reason += &match key == args.arg(1) {
                     true => format!("; this key of database {db} is skipped"),
                     false => format!("; key {} of database {db} is skipped", key.escape_ascii()),
                 };
-                tally.incomplete.insert((db, key.to_vec()));
+                summary.incomplete.insert((db, key.to_vec()));
             }
-            if is_wrong && table::named(args).is_some_and(Command::runs_script) {
-                why +=
+            if is_diverged && table::find_by_args(args).is_some_and(Command::runs_script) {
+                reason +=
                     "; keys that the script writes without declaring them are imported without its changes";
             }
-            tally.fail(&label(), &why);
+            summary.fail(&label(), &reason);
         }
         Ok(())
     }
@@ -153,18 +153,18 @@ impl Replay {
     /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keep_existing`, existing keys are not replaced.
     pub(super) fn copy_to(
         mut self,
-        target: &Target,
-        keeps: bool,
+        target: &NodeClient,
+        keep_existing: bool,
         incomplete: &HashSet<(u64, Vec<u8>)>,
-    ) -> Result<Tally, ImportError> {
-        let (connection, mut tally) = (&mut self.connection, Tally::default());
+    ) -> Result<ImportSummary, ImportError> {
+        let (connection, mut summary) = (&mut self.connection, ImportSummary::default());
         for library in server::libraries(connection).map_err(ImportError::staging)? {
-            sink::load_library(target, &library, &mut tally)?;
+            sink::load_library(target, &library, &mut summary)?;
         }
         let (databases, keys) = server::databases(connection).map_err(ImportError::staging)?;
-        let (mut sink, bar) = (Sink::open(target, keeps)?, bar(keys, server::TEMPLATE));
+        let (mut sink, bar) = (Sink::open(target, keep_existing)?, progress_bar(keys, server::TEMPLATE));
         for db in databases {
-            server::each_key(connection, STAGING_NAME, (db, Expiries::Absolute), &bar, |mut key| {
+            server::for_each_key(connection, STAGING_NAME, (db, ExpirySource::Absolute), &bar, |mut key| {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
@@ -176,8 +176,8 @@ impl Replay {
             })?;
         }
         bar.finish_and_clear();
-        tally.add(sink.finish()?);
-        Ok(tally)
+        summary.add(sink.finish()?);
+        Ok(summary)
     }
 }
 
@@ -189,13 +189,15 @@ pub(super) fn postponed(at_ms: u64) -> u64 {
 /// The databases and names of the keys that the command `args` may change in database `db`.
 fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
     // For an unknown command, assume the common case: the first argument is the key.
-    let Some(command) = table::named(args) else { return Vec::from_iter(args.get(1).map(|key| (db, key))) };
-    let keys = command.keys(args).filter(|(_, flags)| !flags.has("RO") || command.name == "xreadgroup");
+    let Some(command) = table::find_by_args(args) else {
+        return Vec::from_iter(args.get(1).map(|key| (db, key)));
+    };
+    let keys = command.keys(args).filter(|(_, flags)| !flags.contains("RO") || command.name == "xreadgroup");
     let keys = keys.map(|(index, _)| args.arg(index));
     match command.name {
         "move" => vec![(db, args.arg(1)), (number(args.arg(2)).unwrap_or(db), args.arg(1))],
         "copy" => {
-            let other = args.from(3).iter().skip_while(|word| !is(word, "db")).nth(1);
+            let other = args.from(3).iter().skip_while(|arg| !is_keyword(arg, "db")).nth(1);
             vec![(other.and_then(number).unwrap_or(db), args.arg(2))]
         }
         _ => keys.map(|key| (db, key)).collect(),
@@ -203,10 +205,10 @@ fn written_keys(db: u64, args: Args<'_>) -> Vec<(u64, &[u8])> {
 }
 
 /// Whether the command `args` can carry data from one of the `incomplete` keys to another key.
-fn reads_any(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<u8>)>) -> bool {
+fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<u8>)>) -> bool {
     let is_incomplete = |db: u64, key: &[u8]| incomplete.contains(&(db, key.to_vec()));
-    let Some(command) = table::named(args).filter(|_| !incomplete.is_empty()) else { return false };
-    command.keys(args).any(|(index, flags)| flags.has("access") && is_incomplete(db, args.arg(index)))
+    let Some(command) = table::find_by_args(args).filter(|_| !incomplete.is_empty()) else { return false };
+    command.keys(args).any(|(index, flags)| flags.contains("access") && is_incomplete(db, args.arg(index)))
         && written_keys(db, args).into_iter().any(|(db, key)| !is_incomplete(db, key))
 }
 
@@ -216,19 +218,19 @@ fn fails_in_redis_too(error: &ServerError) -> bool {
 }
 
 /// Postpones the absolute deadline in a command, if it has one.
-fn postpone_deadline(words: &mut [Vec<u8>]) {
-    let [name, arguments @ ..] = words else { return };
-    let postpone = |word: &mut Vec<u8>, unit_ms: u64| {
+fn postpone_deadline(argv: &mut [Vec<u8>]) {
+    let [name, arguments @ ..] = argv else { return };
+    let postpone = |arg: &mut Vec<u8>, unit_ms: u64| {
         // A negative time is in the past, so treat it as 0.
-        let at_ms = number(word).unwrap_or(0).saturating_mul(unit_ms);
-        *word = (postponed(at_ms) / unit_ms).to_string().into_bytes();
+        let at_ms = number(arg).unwrap_or(0).saturating_mul(unit_ms);
+        *arg = (postponed(at_ms) / unit_ms).to_string().into_bytes();
     };
     match (name.to_ascii_lowercase().as_slice(), arguments) {
         (b"pexpireat", [_, time, ..]) => postpone(time, 1),
         (b"expireat", [_, time, ..]) => postpone(time, 1_000),
         (b"set", [_, _, options @ ..]) | (b"getex", [_, options @ ..]) => {
             for (unit, unit_ms) in [("pxat", 1), ("exat", 1_000)] {
-                if let Some(at) = options.iter().position(|option| is(option, unit))
+                if let Some(at) = options.iter().position(|option| is_keyword(option, unit))
                     && let Some(time) = options.get_mut(at + 1)
                 {
                     postpone(time, unit_ms);
@@ -236,7 +238,7 @@ fn postpone_deadline(words: &mut [Vec<u8>]) {
             }
         }
         (b"restore" | b"restore-asking", [_, time, _, options @ ..])
-            if number(time) != Some(0) && options.iter().any(|option| is(option, "absttl")) =>
+            if number(time) != Some(0) && options.iter().any(|option| is_keyword(option, "absttl")) =>
         {
             postpone(time, 1);
         }
@@ -244,12 +246,12 @@ fn postpone_deadline(words: &mut [Vec<u8>]) {
     }
 }
 
-fn is(word: &[u8], name: &str) -> bool {
-    word.eq_ignore_ascii_case(name.as_bytes())
+fn is_keyword(arg: &[u8], name: &str) -> bool {
+    arg.eq_ignore_ascii_case(name.as_bytes())
 }
 
-fn number(word: &[u8]) -> Option<u64> {
-    std::str::from_utf8(word).ok()?.parse().ok()
+fn number(arg: &[u8]) -> Option<u64> {
+    std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -271,9 +273,9 @@ mod tests {
             ("RESTORE k 0 d ABSTTL", "RESTORE k 0 d ABSTTL"),
             ("PEXPIREAT", "PEXPIREAT"),
         ] {
-            let mut words: Words = line.split(' ').map(|word| word.as_bytes().to_vec()).collect();
-            postpone_deadline(&mut words);
-            assert_eq!(words.join(&b' '), expected.as_bytes(), "{line}");
+            let mut argv: CommandArgs = line.split(' ').map(|arg| arg.as_bytes().to_vec()).collect();
+            postpone_deadline(&mut argv);
+            assert_eq!(argv.join(&b' '), expected.as_bytes(), "{line}");
         }
     }
 }

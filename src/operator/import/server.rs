@@ -14,18 +14,18 @@ use redis::{
     RedisError, Value,
 };
 
-use super::sink::{Content, Sink, TIMEOUT, load_library};
-use super::{ImportError, Tally, bar};
-use crate::operator::status::Target;
+use super::sink::{ImportValue, Sink, TIMEOUT, load_library};
+use super::{ImportError, ImportSummary, progress_bar};
+use crate::operator::status::NodeClient;
 
 /// Connect timeout. A server without TLS treats a TLS handshake as an incomplete request, and waits
 /// indefinitely.
-const CONNECTED_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `COUNT` of each `SCAN`.
-const PAGE: usize = 1_000;
-/// The initial number of keys per pipeline. It then adapts so that the replies total about `ANSWER_BYTES`.
-const AHEAD: usize = 64;
-const ANSWER_BYTES: usize = 4 << 20;
+const SCAN_COUNT: usize = 1_000;
+/// The initial number of keys per pipeline. It then adapts so that the replies total about `PIPELINE_REPLY_BYTES`.
+const PIPELINE_KEYS_INITIAL: usize = 64;
+const PIPELINE_REPLY_BYTES: usize = 4 << 20;
 /// Longer strings are not decoded, but forwarded as `DUMP` payloads.
 const STRING_BYTES_MAX: u64 = 1 << 30;
 
@@ -33,7 +33,7 @@ const STRING_BYTES_MAX: u64 = 1 << 30;
 pub(super) const TEMPLATE: &str = "{bar:30} {human_pos} of {human_len} keys  {per_sec}  {eta} left";
 
 /// A key read from a server.
-pub(super) struct Key {
+pub(super) struct DumpedKey {
     pub(super) name: Vec<u8>,
     /// When it expires, as a Unix time in milliseconds.
     pub(super) expiry_ms: Option<u64>,
@@ -41,14 +41,14 @@ pub(super) struct Key {
     pub(super) payload: Vec<u8>,
 }
 
-impl Key {
+impl DumpedKey {
     /// Queues the write of this key to database `db`.
     pub(super) fn put(&self, db: u64, sink: &mut Sink) -> Result<(), ImportError> {
         // Type 0 is a string, which SET writes faster than RESTORE.
         let string = self.payload.starts_with(&[0]).then(|| restore(&self.payload, STRING_BYTES_MAX));
         let content = match &string {
-            Some(Ok(gyre_rdb::Value::String(string))) => Content::String(string),
-            _ => Content::Dumped(&self.payload),
+            Some(Ok(gyre_rdb::Value::String(string))) => ImportValue::String(string),
+            _ => ImportValue::Dumped(&self.payload),
         };
         sink.put(db, &self.name, self.expiry_ms, content)
     }
@@ -56,35 +56,37 @@ impl Key {
 
 /// How deadlines are read from a server.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Expiries {
+pub(super) enum ExpirySource {
     /// With `PEXPIRETIME`, which needs Redis 7.
     Absolute,
     /// With `PTTL`, added to the destination's clock, which is `skew_ms` ahead of this machine's.
     Relative { skew_ms: i64 },
 }
 
-impl Expiries {
+impl ExpirySource {
     /// Relative to the clock of `target`, or to this machine's if the user may not run `TIME`.
-    fn for_target(target: &Target) -> Expiries {
+    fn for_target(target: &NodeClient) -> ExpirySource {
         let time =
-            target.ask(&["TIME"]).ok().and_then(|time| redis::from_redis_value::<(i64, i64)>(time).ok());
+            target.query(&["TIME"]).ok().and_then(|time| redis::from_redis_value::<(i64, i64)>(time).ok());
         let time_ms =
             time.map(|(seconds, micros)| seconds.saturating_mul(1_000).saturating_add(micros / 1_000));
-        Expiries::Relative { skew_ms: time_ms.map_or(0, |time_ms| time_ms.saturating_sub_unsigned(now_ms())) }
+        ExpirySource::Relative {
+            skew_ms: time_ms.map_or(0, |time_ms| time_ms.saturating_sub_unsigned(now_ms())),
+        }
     }
 
     fn command(self) -> &'static str {
         match self {
-            Expiries::Absolute => "PEXPIRETIME",
-            Expiries::Relative { .. } => "PTTL",
+            ExpirySource::Absolute => "PEXPIRETIME",
+            ExpirySource::Relative { .. } => "PTTL",
         }
     }
 
     /// The Unix time in milliseconds to add to a just-received expiry reply to get an absolute deadline.
     fn origin_ms(self) -> u64 {
         match self {
-            Expiries::Absolute => 0,
-            Expiries::Relative { skew_ms } => now_ms().saturating_add_signed(skew_ms),
+            ExpirySource::Absolute => 0,
+            ExpirySource::Relative { skew_ms } => now_ms().saturating_add_signed(skew_ms),
         }
     }
 }
@@ -95,25 +97,31 @@ fn now_ms() -> u64 {
 }
 
 /// Imports all keys from the server at `url`, or from all masters if it is part of a Redis Cluster.
-pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, ImportError> {
+pub(super) fn import(
+    target: &NodeClient,
+    url: &str,
+    keep_existing: bool,
+) -> Result<ImportSummary, ImportError> {
     let info = url.into_connection_info().map_err(|error| ImportError::server(url, &error))?;
     let name = info.addr().to_string();
     let failed = |error: RedisError| ImportError::server(&name, &error);
     let mut first = connect(info.clone()).map_err(failed)?;
-    let mut tally = Tally::default();
+    let mut summary = ImportSummary::default();
     match libraries(&mut first) {
         Ok(libraries) => {
-            libraries.iter().try_for_each(|library| load_library(target, library, &mut tally))?;
+            libraries.iter().try_for_each(|library| load_library(target, library, &mut summary))?;
         }
-        Err(error) if error.code().is_some() => tally.fail(b"functions (FUNCTION LIST)", &error.to_string()),
+        Err(error) if error.code().is_some() => {
+            summary.fail(b"functions (FUNCTION LIST)", &error.to_string());
+        }
         Err(error) => return Err(failed(error)),
     }
-    let (mut sink, expiries) = (Sink::open(target, keeps)?, Expiries::for_target(target));
-    let others = masters(&mut first, info.addr()).map_err(failed)?;
-    if others.is_empty() {
+    let (mut sink, expiries) = (Sink::open(target, keep_existing)?, ExpirySource::for_target(target));
+    let master_addresses = masters(&mut first, info.addr()).map_err(failed)?;
+    if master_addresses.is_empty() {
         import_from(&mut first, &name, database(url), expiries, &mut sink)?;
     }
-    for (host, port) in others {
+    for (host, port) in master_addresses {
         let name = format!("{host}:{port}");
         let address = match info.addr().clone() {
             ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
@@ -125,12 +133,12 @@ pub(super) fn import(target: &Target, url: &str, keeps: bool) -> Result<Tally, I
         let mut connection = connection.map_err(|error| ImportError::server(&name, &error))?;
         import_from(&mut connection, &name, None, expiries, &mut sink)?;
     }
-    tally.add(sink.finish()?);
-    Ok(tally)
+    summary.add(sink.finish()?);
+    Ok(summary)
 }
 
 fn connect(info: ConnectionInfo) -> Result<Connection, RedisError> {
-    let connection = Client::open(info)?.get_connection_with_timeout(CONNECTED_WITHIN)?;
+    let connection = Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
     // Without these, a source that vanishes without closing the connection would stall the import forever.
     connection.set_read_timeout(Some(TIMEOUT))?;
     connection.set_write_timeout(Some(TIMEOUT))?;
@@ -145,18 +153,18 @@ fn database(url: &str) -> Option<u64> {
 fn import_from(
     connection: &mut Connection,
     name: &str,
-    only: Option<u64>,
-    expiries: Expiries,
+    only_db: Option<u64>,
+    expiries: ExpirySource,
     sink: &mut Sink,
 ) -> Result<(), ImportError> {
-    let found = match only {
+    let found = match only_db {
         Some(db) => key_counts(connection).map(|counts| (vec![db], counts.get(&db).copied().unwrap_or(0))),
         None => databases(connection),
     };
     let (databases, keys) = found.map_err(|error| ImportError::server(name, &error))?;
-    let bar = bar(keys, TEMPLATE);
+    let bar = progress_bar(keys, TEMPLATE);
     for db in databases {
-        each_key(connection, name, (db, expiries), &bar, |key| key.put(db, sink))?;
+        for_each_key(connection, name, (db, expiries), &bar, |key| key.put(db, sink))?;
     }
     bar.finish_and_clear();
     Ok(())
@@ -206,11 +214,11 @@ fn masters(
     let master = |range: &Vec<Value>| {
         let node = range.get(2)?.as_sequence()?;
         let host = String::from_redis_value_ref(node.first()?).ok().filter(|host| !host.is_empty());
-        let own = || match address {
+        let default_host = || match address {
             ConnectionAddr::Tcp(host, _) => host.clone(),
             _ => "127.0.0.1".into(),
         };
-        Some((host.unwrap_or_else(own), u16::from_redis_value_ref(node.get(1)?).ok()?))
+        Some((host.unwrap_or_else(default_host), u16::from_redis_value_ref(node.get(1)?).ok()?))
     };
     Ok(slots.iter().filter_map(master).collect())
 }
@@ -231,30 +239,30 @@ pub(super) fn libraries(connection: &mut Connection) -> Result<Vec<Vec<u8>>, Red
 }
 
 /// Calls `visit` with each key of database `db`, and advances `bar`. `name` identifies the server in errors.
-pub(super) fn each_key(
+pub(super) fn for_each_key(
     connection: &mut Connection,
     name: &str,
-    (db, expiries): (u64, Expiries),
+    (db, expiries): (u64, ExpirySource),
     bar: &ProgressBar,
-    mut take: impl FnMut(Key) -> Result<(), ImportError>,
+    mut visit: impl FnMut(DumpedKey) -> Result<(), ImportError>,
 ) -> Result<(), ImportError> {
     let failed = |error: RedisError| ImportError::server(name, &error);
     redis::cmd("SELECT").arg(db).exec(connection).map_err(failed)?;
     let (mut next, mut names): (u64, Vec<Vec<u8>>) =
-        redis::cmd("SCAN").arg(0).arg("COUNT").arg(PAGE).query(connection).map_err(failed)?;
-    let mut ahead = AHEAD;
+        redis::cmd("SCAN").arg(0).arg("COUNT").arg(SCAN_COUNT).query(connection).map_err(failed)?;
+    let mut pipeline_keys = PIPELINE_KEYS_INITIAL;
     while !names.is_empty() || next != 0 {
-        let later = names.split_off(ahead.min(names.len()));
+        let remaining = names.split_off(pipeline_keys.min(names.len()));
         let mut pipe = redis::pipe();
         for name in &names {
             pipe.cmd("DUMP").arg(name).cmd(expiries.command()).arg(name);
         }
         // Pipeline the next `SCAN` with the last keys of the current page.
-        let turns = later.is_empty() && next != 0;
-        if turns {
-            pipe.cmd("SCAN").arg(next).arg("COUNT").arg(PAGE);
+        let includes_scan = remaining.is_empty() && next != 0;
+        if includes_scan {
+            pipe.cmd("SCAN").arg(next).arg("COUNT").arg(SCAN_COUNT);
         }
-        let count = names.len() * 2 + usize::from(turns);
+        let count = names.len() * 2 + usize::from(includes_scan);
         let replies =
             connection.req_packed_commands(&pipe.get_packed_pipeline(), 0, count).map_err(failed)?;
         let mut replies = replies.into_iter().map(|reply| reply.extract_error().map_err(failed));
@@ -266,14 +274,16 @@ pub(super) fn each_key(
             if let (Some(Value::BulkString(payload)), Some(Value::Int(ttl @ -1..))) = (payload, ttl) {
                 bytes += payload.len();
                 let expiry_ms = u64::try_from(ttl).ok().map(|ms| origin_ms.saturating_add(ms));
-                take(Key { name, expiry_ms, payload })?;
+                visit(DumpedKey { name, expiry_ms, payload })?;
             }
         }
-        names = later;
+        names = remaining;
         if let Some(page) = replies.next() {
             (next, names) = redis::from_redis_value(page?).map_err(|error| failed(error.into()))?;
         }
-        ahead = (keys * ANSWER_BYTES).checked_div(bytes).map_or(PAGE, |fits| fits.clamp(1, PAGE));
+        pipeline_keys = (keys * PIPELINE_REPLY_BYTES)
+            .checked_div(bytes)
+            .map_or(SCAN_COUNT, |fits| fits.clamp(1, SCAN_COUNT));
     }
     Ok(())
 }

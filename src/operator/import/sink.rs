@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use redis::{Cmd, ConnectionLike, ServerError, Value};
 
-use super::{ImportError, Tally};
-use crate::operator::status::{StatusError, Target};
+use super::{ImportError, ImportSummary};
+use crate::operator::status::{CliError, NodeClient};
 
 const CONNECTIONS: usize = 8;
 /// Limits of one batch.
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 /// Maximum attempts per batch, with linear backoff: 45 seconds of pauses in total.
-const TRIES: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(1);
+const ATTEMPTS_MAX: u32 = 10;
+const BACKOFF_STEP: Duration = Duration::from_secs(1);
 /// Timeout of a reply. Restoring a large collection is slow.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of a key.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Content<'a> {
+pub(super) enum ImportValue<'a> {
     String(&'a [u8]),
     /// A `DUMP` payload.
     Dumped(&'a [u8]),
@@ -40,26 +40,26 @@ struct Batch {
 }
 
 pub struct Sink {
-    keeps: bool,
+    keep_existing: bool,
     batch: Batch,
     queue: SyncSender<Batch>,
-    writers: Vec<JoinHandle<Result<(), StatusError>>>,
-    tally: Arc<Mutex<Tally>>,
+    writers: Vec<JoinHandle<Result<(), CliError>>>,
+    summary: Arc<Mutex<ImportSummary>>,
 }
 
 impl Sink {
     /// Opens the connections. With `keep_existing`, existing keys are not replaced.
-    pub fn open(target: &Target, keeps: bool) -> Result<Sink, ImportError> {
+    pub fn open(target: &NodeClient, keep_existing: bool) -> Result<Sink, ImportError> {
         // The bounded queue applies backpressure to the reader.
         let (queue, batches) = mpsc::sync_channel(CONNECTIONS);
-        let (batches, tally) = (Arc::new(Mutex::new(batches)), Arc::default());
+        let (batches, summary) = (Arc::new(Mutex::new(batches)), Arc::default());
         let mut writers = Vec::new();
         for _ in 0..CONNECTIONS {
-            let (batches, tally) = (Arc::clone(&batches), Arc::clone(&tally));
-            let mut writer = Writer { target: target.clone(), connection: connect(target)?, tally };
+            let (batches, summary) = (Arc::clone(&batches), Arc::clone(&summary));
+            let mut writer = BatchWriter { target: target.clone(), connection: connect(target)?, summary };
             writers.push(thread::spawn(move || writer.run(&batches)));
         }
-        Ok(Sink { keeps, batch: Batch::default(), queue, writers, tally })
+        Ok(Sink { keep_existing, batch: Batch::default(), queue, writers, summary })
     }
 
     /// Queues the write of a key that expires at the Unix time `expiry_ms`. The deadline is absolute, so a retry does not extend it.
@@ -68,9 +68,9 @@ impl Sink {
         db: u64,
         key: &[u8],
         expiry_ms: Option<u64>,
-        content: Content<'_>,
+        content: ImportValue<'_>,
     ) -> Result<(), ImportError> {
-        self.send(db, key, &command(key, expiry_ms, content, self.keeps))
+        self.send(db, key, &command(key, expiry_ms, content, self.keep_existing))
     }
 
     /// Queues `command`, which writes `key` in database `db`. It may be executed more than once.
@@ -101,12 +101,12 @@ impl Sink {
     }
 
     /// Waits until all queued writes have completed.
-    pub fn finish(mut self) -> Result<Tally, ImportError> {
+    pub fn finish(mut self) -> Result<ImportSummary, ImportError> {
         self.flush()?;
         // Dropping the sender stops the writer threads.
         self.queue = mpsc::sync_channel(0).0;
         self.join()?;
-        Ok(std::mem::take(&mut lock(&self.tally)))
+        Ok(std::mem::take(&mut lock(&self.summary)))
     }
 }
 
@@ -115,28 +115,28 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// The command that writes a key.
-fn command(key: &[u8], expiry_ms: Option<u64>, content: Content<'_>, keeps: bool) -> Cmd {
+fn command(key: &[u8], expiry_ms: Option<u64>, content: ImportValue<'_>, keep_existing: bool) -> Cmd {
     // SET rejects 0, and for RESTORE it means no deadline.
     let expiry_ms = expiry_ms.map(|at| at.max(1));
     match content {
-        Content::String(string) => {
+        ImportValue::String(string) => {
             let mut set = redis::cmd("SET");
             set.arg(key).arg(string);
             if let Some(at) = expiry_ms {
                 set.arg("PXAT").arg(at);
             }
-            if keeps {
+            if keep_existing {
                 set.arg("NX");
             }
             set
         }
-        Content::Dumped(payload) => {
+        ImportValue::Dumped(payload) => {
             let mut restore = redis::cmd("RESTORE");
             restore.arg(key).arg(expiry_ms.unwrap_or(0)).arg(payload);
             if expiry_ms.is_some() {
                 restore.arg("ABSTTL");
             }
-            if !keeps {
+            if !keep_existing {
                 restore.arg("REPLACE");
             }
             restore
@@ -145,56 +145,60 @@ fn command(key: &[u8], expiry_ms: Option<u64>, content: Content<'_>, keeps: bool
 }
 
 /// Connects with timeouts long enough for slow commands.
-pub fn connect(target: &Target) -> Result<redis::Connection, StatusError> {
+pub fn connect(target: &NodeClient) -> Result<redis::Connection, CliError> {
     let connection = target.connect()?;
-    let patient = connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_write_timeout(Some(TIMEOUT)));
-    patient.map_err(|error| target.error(&error))?;
+    let result = connection.set_read_timeout(Some(TIMEOUT)).and(connection.set_write_timeout(Some(TIMEOUT)));
+    result.map_err(|error| target.error(&error))?;
     Ok(connection)
 }
 
 /// Loads a library of functions, replacing one of the same name.
-pub(super) fn load_library(target: &Target, source: &[u8], tally: &mut Tally) -> Result<(), ImportError> {
+pub(super) fn load_library(
+    target: &NodeClient,
+    source: &[u8],
+    summary: &mut ImportSummary,
+) -> Result<(), ImportError> {
     let mut load = redis::cmd("FUNCTION");
     load.arg("LOAD").arg("REPLACE").arg(source);
     let replies = connect(target)?.req_packed_commands(&load.get_packed_command(), 0, 1);
     if let Some(Value::ServerError(error)) = replies.map_err(|error| target.error(&error))?.first() {
         let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-        tally.fail(name, &text(error));
+        summary.fail(name, &text(error));
     }
     Ok(())
 }
 
 /// A writer thread's connection.
-struct Writer {
-    target: Target,
+struct BatchWriter {
+    target: NodeClient,
     connection: redis::Connection,
-    tally: Arc<Mutex<Tally>>,
+    summary: Arc<Mutex<ImportSummary>>,
 }
 
-impl Writer {
-    fn run(&mut self, batches: &Mutex<Receiver<Batch>>) -> Result<(), StatusError> {
+impl BatchWriter {
+    fn run(&mut self, batches: &Mutex<Receiver<Batch>>) -> Result<(), CliError> {
         loop {
             let next = lock(batches).recv();
             let Ok(batch) = next else { return Ok(()) };
-            let mut tries = 1;
-            while let Err(error) = self.write(&batch, tries > 1) {
-                if tries == TRIES {
+            let mut attempts = 1;
+            while let Err(error) = self.write(&batch, attempts > 1) {
+                if attempts == ATTEMPTS_MAX {
                     return Err(error);
                 }
-                thread::sleep(PAUSE * tries);
-                tries += 1;
+                thread::sleep(BACKOFF_STEP * attempts);
+                attempts += 1;
             }
         }
     }
 
     /// Sends `count` pipelined `commands` and returns their replies. An error means that they should be
     /// retried.
-    fn ask(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, StatusError> {
+    fn send_pipeline(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, CliError> {
         let replies = self.connection.req_packed_commands(commands, 0, count);
         let replies = replies.map_err(|error| self.target.error(&error))?;
         for reply in &replies {
             if let Value::ServerError(error) = reply
-                && !is_about_key(error)
+                && !is_permanent(error)
             {
                 return Err(self.target.error(&error.clone().into()));
             }
@@ -203,27 +207,27 @@ impl Writer {
     }
 
     /// Writes one batch. An error means that it should be retried.
-    fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), StatusError> {
+    fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), CliError> {
         // After a timeout the old connection may hold half a request, or late replies that would be taken for new ones.
         if is_retry {
             self.connection = connect(&self.target)?;
         }
         // Send SELECT separately: if it were rejected in the pipeline, the following commands would go to the
         // wrong database.
-        let selected = self.ask(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
+        let selected = self.send_pipeline(&redis::cmd("SELECT").arg(batch.db).get_packed_command(), 1)?;
         if let Some(Value::ServerError(error)) = selected.first() {
-            let why = format!("database {}: {}", batch.db, text(error));
-            batch.keys.iter().for_each(|key| lock(&self.tally).fail(key, &why));
+            let reason = format!("database {}: {}", batch.db, text(error));
+            batch.keys.iter().for_each(|key| lock(&self.summary).fail(key, &reason));
             return Ok(());
         }
-        let replies = self.ask(&batch.commands, batch.keys.len())?;
-        let mut tally = lock(&self.tally);
+        let replies = self.send_pipeline(&batch.commands, batch.keys.len())?;
+        let mut summary = lock(&self.summary);
         for (key, reply) in batch.keys.iter().zip(&replies) {
             match reply {
-                Value::ServerError(error) if error.code() == "BUSYKEY" => tally.kept += 1,
-                Value::ServerError(error) => tally.fail_key(batch.db, key, &text(error)),
-                Value::Nil => tally.kept += 1,
-                _ => tally.keys += 1,
+                Value::ServerError(error) if error.code() == "BUSYKEY" => summary.existing += 1,
+                Value::ServerError(error) => summary.fail_key(batch.db, key, &text(error)),
+                Value::Nil => summary.existing += 1,
+                _ => summary.keys += 1,
             }
         }
         Ok(())
@@ -231,9 +235,9 @@ impl Writer {
 }
 
 /// Whether the error is permanent, so that a retry would fail in the same way.
-pub(super) fn is_about_key(error: &ServerError) -> bool {
-    let may_pass = error.details().is_some_and(|details| details.contains("try again"));
-    matches!(error.code(), "ERR" | "ResponseError" | "BUSYKEY" | "WRONGTYPE") && !may_pass
+pub(super) fn is_permanent(error: &ServerError) -> bool {
+    let is_transient = error.details().is_some_and(|details| details.contains("try again"));
+    matches!(error.code(), "ERR" | "ResponseError" | "BUSYKEY" | "WRONGTYPE") && !is_transient
 }
 
 /// The server's error message.
@@ -246,13 +250,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_written_by_commands_that_may_run_twice() {
-        let line = |expiry, content, keeps| {
-            let packed = command(b"k", expiry, content, keeps).get_packed_command();
+    fn keys_are_written_with_idempotent_commands() {
+        let line = |expiry, content, keep_existing| {
+            let packed = command(b"k", expiry, content, keep_existing).get_packed_command();
             let text = String::from_utf8(packed).unwrap();
             text.split("\r\n").skip(2).step_by(2).collect::<Vec<_>>().join(" ")
         };
-        let (string, dumped) = (Content::String(b"v"), Content::Dumped(b"d"));
+        let (string, dumped) = (ImportValue::String(b"v"), ImportValue::Dumped(b"d"));
         assert_eq!(line(None, string, false), "SET k v");
         assert_eq!(line(Some(5), string, true), "SET k v PXAT 5 NX");
         assert_eq!(line(Some(0), string, false), "SET k v PXAT 1");

@@ -14,10 +14,10 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::modify::STRING_BYTES_MAX;
+use gyre_cluster::rmw::STRING_BYTES_MAX;
 
 use super::ImportError;
-use crate::operator::status::Target;
+use crate::operator::status::NodeClient;
 
 /// The hidden subcommand that runs [`supervise`].
 pub const SUPERVISOR_COMMAND: &str = "import-staging";
@@ -44,7 +44,7 @@ const SETTINGS: [(&str, &str); 12] = [
 /// A running staging node. Dropping it stops the node and removes its data.
 pub(super) struct Staging {
     /// Its address and its random password.
-    pub(super) target: Target,
+    pub(super) target: NodeClient,
     supervisor: Child,
 }
 
@@ -55,7 +55,7 @@ impl Staging {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             // A write is rejected until the ring has formed and the clock has settled.
-            let probe = staging.target.ask(&["FLUSHDB"]);
+            let probe = staging.target.query(&["FLUSHDB"]);
             if let Some(status) = staging.supervisor.try_wait().map_err(ImportError::staging)? {
                 return Err(ImportError::staging(format!("it did not start ({status})")));
             }
@@ -84,7 +84,7 @@ impl Staging {
         // A process group of its own, so that Ctrl-C does not end the supervisor before it has cleaned up.
         command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let host = Ipv4Addr::LOCALHOST.to_string();
-        let target = Target { host, port, user: None, password: Some(password), tls: None };
+        let target = NodeClient { host, port, user: None, password: Some(password), tls: None };
         Ok(Staging { target, supervisor: command.spawn()? })
     }
 }

@@ -4,13 +4,13 @@ use std::collections::HashMap;
 
 use serde_json::{Value as Json, json as object};
 
-use super::{StatusError, Target, field, json, print, table};
+use super::{CliError, NodeClient, field, json, print, table};
 
 /// Prints the most frequently accessed keys in the cluster.
-pub fn hot(target: &Target, as_json: bool) -> Result<(), StatusError> {
+pub fn hot(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
     let mut keys: HashMap<(String, u64), [u64; 3]> = HashMap::new();
-    for node in target.everybody()? {
-        for key in json(&node.ask(&["GYRE", "HOTKEYS", "128"])?).as_array().into_iter().flatten() {
+    for node in target.live_nodes()? {
+        for key in json(&node.query(&["GYRE", "HOTKEYS", "128"])?).as_array().into_iter().flatten() {
             let number = |name| key.get(name).and_then(Json::as_u64).unwrap_or_default();
             let sum = keys.entry((field(key, "key"), number("db"))).or_default();
             *sum =
@@ -19,7 +19,7 @@ pub fn hot(target: &Target, as_json: bool) -> Result<(), StatusError> {
     }
     let mut keys: Vec<_> = keys.into_iter().collect();
     keys.sort_by_key(|(key, [reads, writes, _])| (std::cmp::Reverse(reads + writes), key.clone()));
-    keys.truncate(SHOWN);
+    keys.truncate(KEYS_SHOWN);
     let keys = keys.into_iter().map(|((key, db), [reads, writes, bytes])| {
         object!({
             "key": key, "db": db, "reads-per-second": reads, "writes-per-second": writes,
@@ -29,7 +29,7 @@ pub fn hot(target: &Target, as_json: bool) -> Result<(), StatusError> {
     print(&keys.collect(), as_json, text)
 }
 
-const SHOWN: usize = 20;
+const KEYS_SHOWN: usize = 20;
 
 fn text(keys: &Json) -> String {
     let names = ["reads-per-second", "writes-per-second", "bytes-per-second", "db", "key"];

@@ -8,17 +8,17 @@ use std::time::Duration;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use serde_json::Value as Json;
 
-use super::{StatusError, Target, field, json, print, table};
+use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the nodes are polled for progress.
-const POLL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Number of consecutive idle polls that count as done. Work that one node has just requested from another
 /// appears only at the next poll.
 const DONE_POLLS: u32 = 3;
 
 /// The data to repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum RepairScope {
     /// The target node's slots, against all their other replicas.
     Node,
     Slot(u16),
@@ -28,37 +28,37 @@ pub enum Scope {
 
 /// Starts a repair, waits for it to finish, and prints the repair status. Fails if a replica was down and
 /// could not be repaired.
-pub fn run(target: &Target, scope: Scope, as_json: bool) -> Result<(), StatusError> {
+pub fn run(target: &NodeClient, scope: RepairScope, as_json: bool) -> Result<(), CliError> {
     let slot;
-    let words: &[&str] = match scope {
-        Scope::Node => &["GYRE", "REPAIR"],
-        Scope::All => &["GYRE", "REPAIR", "ALL"],
-        Scope::Slot(number) => {
+    let args: &[&str] = match scope {
+        RepairScope::Node => &["GYRE", "REPAIR"],
+        RepairScope::All => &["GYRE", "REPAIR", "ALL"],
+        RepairScope::Slot(number) => {
             slot = number.to_string();
             &["GYRE", "REPAIR", "SLOT", &slot]
         }
     };
-    let targets = if scope == Scope::Node { vec![target.clone()] } else { target.everybody()? };
-    target.ask(words)?;
+    let targets = if scope == RepairScope::Node { vec![target.clone()] } else { target.live_nodes()? };
+    target.query(args)?;
     let mut bars = Bars::new(!as_json && io::stderr().is_terminal());
     let (mut done, mut down) = (0, BTreeSet::new());
     while done < DONE_POLLS {
-        thread::sleep(POLL);
+        thread::sleep(POLL_INTERVAL);
         let mut is_busy = false;
         down.clear();
         for target in &targets {
-            let status = json(&target.ask(&["GYRE", "REPAIR", "STATUS"])?);
+            let status = json(&target.query(&["GYRE", "REPAIR", "STATUS"])?);
             is_busy |= bars.show(&status);
             down.extend(peers_down(&status));
         }
         done = if is_busy { 0 } else { done + 1 };
     }
-    bars.end();
+    bars.finish();
     status(target, as_json)?;
     if down.is_empty() {
         return Ok(());
     }
-    Err(StatusError::NotCompared { down: down.into_iter().collect::<Vec<_>>().join(", ") })
+    Err(CliError::RepairIncomplete { down: down.into_iter().collect::<Vec<_>>().join(", ") })
 }
 
 /// Addresses of the replicas that are down.
@@ -67,8 +67,8 @@ fn peers_down(status: &Json) -> impl Iterator<Item = String> {
 }
 
 /// Prints the repair status.
-pub fn status(target: &Target, as_json: bool) -> Result<(), StatusError> {
-    print(&json(&target.ask(&["GYRE", "REPAIR", "STATUS"])?), as_json, text)
+pub fn status(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
+    print(&json(&target.query(&["GYRE", "REPAIR", "STATUS"])?), as_json, text)
 }
 
 /// One progress bar per anti-entropy session.
@@ -111,7 +111,7 @@ impl Bars {
         is_busy
     }
 
-    fn end(self) {
+    fn finish(self) {
         self.bars.into_values().for_each(|bar| bar.finish());
     }
 }
@@ -151,14 +151,25 @@ fn text(status: &Json) -> String {
     if peers(status).is_empty() {
         return text + "No other node replicates this node's data.\n";
     }
-    let header =
-        ["ADDRESS", "STATE", "INITIATOR", "SLOTS", "DONE", "TOTAL", "OLDEST s", "FAILURES", "LAST ERROR", "NODE"];
+    let header = [
+        "ADDRESS",
+        "STATE",
+        "INITIATOR",
+        "SLOTS",
+        "DONE",
+        "TOTAL",
+        "OLDEST s",
+        "FAILURES",
+        "LAST ERROR",
+        "NODE",
+    ];
     let rows = peers(status).iter().map(|peer| {
-        let driven = if peer.get("initiator").and_then(Json::as_bool) == Some(true) { "local" } else { "peer" };
+        let initiator =
+            if peer.get("initiator").and_then(Json::as_bool) == Some(true) { "local" } else { "peer" };
         let names = ["address", "state", "slots", "slots-done", "slots-total", "oldest-unverified-seconds"];
         let [address, state, slots, done, total, oldest] = names.map(|name| field(peer, name));
-        let [failures, trouble, id] = ["failures", "last-error", "id"].map(|name| field(peer, name));
-        [address, state, driven.to_string(), slots, done, total, oldest, failures, trouble, id]
+        let [failures, last_error, id] = ["failures", "last-error", "id"].map(|name| field(peer, name));
+        [address, state, initiator.to_string(), slots, done, total, oldest, failures, last_error, id]
     });
     text + &table(&header, rows)
 }
@@ -245,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_shows_a_bar_for_each_exchange_that_runs() {
+    fn a_terminal_shows_a_bar_for_each_running_session() {
         let terminal = Terminal::default();
         let target = ProgressDrawTarget::term_like(Box::new(terminal.clone()));
         let mut bars = Bars { all: Some(MultiProgress::with_draw_target(target)), bars: BTreeMap::default() };
@@ -257,17 +268,20 @@ mod tests {
         assert!(text.contains("5/10 slots") && text.contains("00ab00ab with a:1: 7 rows in"), "{text}");
         assert_eq!(bars.bars.len(), 1);
         bars.show(&status("idle"));
-        assert!(shown().contains("10/10 slots") && bars.bars.is_empty(), "the bar is full when the session ends");
+        assert!(
+            shown().contains("10/10 slots") && bars.bars.is_empty(),
+            "the bar is full when the session ends"
+        );
     }
 
     #[test]
-    fn replicas_that_are_down_are_named() {
+    fn down_replicas_are_listed() {
         assert_eq!(peers_down(&status("down")).collect::<Vec<_>>(), ["a:1"]);
         assert_eq!(peers_down(&status("idle")).count(), 0);
     }
 
     #[test]
-    fn it_is_done_when_nothing_runs_or_waits() {
+    fn a_repair_is_done_when_no_session_is_running_or_waiting() {
         let mut bars = Bars::new(false);
         let busy = ["running", "waiting", "idle", "down"].map(|state| bars.show(&status(state)));
         assert_eq!(busy, [true, true, false, false]);

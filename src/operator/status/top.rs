@@ -15,52 +15,56 @@ use ratatui::widgets::{Row, Table};
 use ratatui::{DefaultTerminal, Frame};
 use serde::de::DeserializeOwned;
 
-use super::{StatusError, Target, print};
-use crate::client::seeing::overview::{NodeView, Overview};
+use super::{CliError, NodeClient, print};
+use crate::client::monitoring::overview::{NodeOverview, Overview};
 
-const ASK_EVERY: Duration = Duration::from_secs(1);
-const DRAW_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the cluster until the user quits. Without a terminal, prints one JSON snapshot.
-pub fn top(target: &Target, as_json: bool) -> Result<(), StatusError> {
-    let mut kept = None;
+pub fn top(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
+    let mut cached = None;
     if as_json || !io::stdout().is_terminal() {
-        return print(&ask(target, &mut kept)?, true, ToString::to_string);
+        return print(&fetch_overview(target, &mut cached)?, true, ToString::to_string);
     }
-    let (first, target, (sender, answers)) = (ask(target, &mut kept)?, target.clone(), mpsc::sync_channel(1));
+    let (first, target, (sender, overviews)) =
+        (fetch_overview(target, &mut cached)?, target.clone(), mpsc::sync_channel(1));
     // Poll on another thread, so that a slow node does not block keyboard input.
     thread::spawn(move || {
-        while sender.send(ask(&target, &mut kept)).is_ok() {
-            thread::sleep(ASK_EVERY);
+        while sender.send(fetch_overview(&target, &mut cached)).is_ok() {
+            thread::sleep(POLL_INTERVAL);
         }
     });
-    let ended = ratatui::try_init().and_then(|mut terminal| follow(&mut terminal, first, &answers));
+    let result = ratatui::try_init().and_then(|mut terminal| run_ui(&mut terminal, first, &overviews));
     ratatui::restore();
-    Ok(ended?)
+    Ok(result?)
 }
 
 /// Fetches the overview, reusing the connection `cached` until it fails.
-fn ask<T: DeserializeOwned>(target: &Target, kept: &mut Option<redis::Connection>) -> Result<T, StatusError> {
-    let mut connection = kept.take().map_or_else(|| target.connect(), Ok)?;
+fn fetch_overview<T: DeserializeOwned>(
+    target: &NodeClient,
+    cached: &mut Option<redis::Connection>,
+) -> Result<T, CliError> {
+    let mut connection = cached.take().map_or_else(|| target.connect(), Ok)?;
     let text = redis::cmd("GYRE").arg("OVERVIEW").query::<String>(&mut connection);
-    *kept = text.is_ok().then_some(connection);
+    *cached = text.is_ok().then_some(connection);
     let parsed = text.and_then(|text| Ok(serde_json::from_str(&text).map_err(io::Error::from)?));
     parsed.map_err(|error| target.error(&error))
 }
 
-fn follow(
+fn run_ui(
     terminal: &mut DefaultTerminal,
     mut overview: Overview,
-    answers: &Receiver<Result<Overview, StatusError>>,
+    overviews: &Receiver<Result<Overview, CliError>>,
 ) -> io::Result<()> {
     loop {
-        match answers.try_recv() {
+        match overviews.try_recv() {
             Ok(Ok(next)) => overview = next,
             Ok(Err(error)) => (overview.state, overview.reason) = ("unknown".into(), error.to_string()),
             Err(_) => {}
         }
         terminal.draw(|frame| draw(frame, &overview))?;
-        if event::poll(DRAW_EVERY)?
+        if event::poll(REDRAW_INTERVAL)?
             && let Event::Key(key) = event::read()?
             && let (KeyCode::Char('q') | KeyCode::Esc, _) | (KeyCode::Char('c'), KeyModifiers::CONTROL) =
                 (key.code, key.modifiers)
@@ -108,28 +112,30 @@ fn draw(frame: &mut Frame<'_>, overview: &Overview) {
     });
     frame.render_widget(table(&["HOT KEY", "READS/s", "WRITES/s", "DB"], keys, right.width), right);
 
-    let slow = overview.slow.iter().map(|slow| {
-        let (took, ago) = (micros(Some(slow.duration_us)), seconds(slow.age_seconds));
-        vec![slow.command.clone(), took, ago, slow.node.clone(), slow.client.clone()]
+    let slow = overview.slow_commands.iter().map(|slow| {
+        let (duration, ago) = (micros(Some(slow.duration_us)), seconds(slow.age_seconds));
+        vec![slow.command.clone(), duration, ago, slow.node.clone(), slow.client.clone()]
     });
     frame
         .render_widget(table(&["SLOW COMMAND", "TOOK", "AGO", "NODE", "CLIENT"], slow, bottom.width), bottom);
 }
 
-fn head(Overview { cluster, state, reason, traffic, change, warnings, .. }: &Overview) -> Text<'static> {
-    let colour = if state == "ok" { Color::Green } else { Color::Red };
+fn head(
+    Overview { cluster, state, reason, traffic, transition: change, warnings, .. }: &Overview,
+) -> Text<'static> {
+    let color = if state == "ok" { Color::Green } else { Color::Red };
     let (calls, errors, p99) = (traffic.per_second, traffic.errors_per_second, micros(traffic.p99_us));
     let mut text = Text::from(vec![
-        format!("{cluster} ").bold() + format!("{state}: {reason}").fg(colour),
+        format!("{cluster} ").bold() + format!("{state}: {reason}").fg(color),
         format!("{calls:.0} calls/s, {errors:.0} errors/s, p99 {p99}").bold() + "   q quits".dim(),
     ]);
     text.extend(change.iter().chain(warnings).map(|note| note.clone().yellow()));
     text
 }
 
-fn node(NodeView { address, state, filled_percent, traffic, load, .. }: &NodeView) -> Vec<String> {
-    let filled = filled_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
-    let mut row = vec![address.clone(), format!("{state}{filled}")];
+fn node(NodeOverview { address, state, streamed_percent, traffic, load, .. }: &NodeOverview) -> Vec<String> {
+    let progress = streamed_percent.map(|percent| format!(" {percent}%")).unwrap_or_default();
+    let mut row = vec![address.clone(), format!("{state}{progress}")];
     if let Some(load) = load {
         row.extend([
             format!("{:.0}", traffic.per_second),
@@ -186,12 +192,12 @@ mod tests {
     use ratatui::backend::TestBackend;
 
     use super::*;
-    use crate::client::seeing::report::Load;
+    use crate::client::monitoring::report::NodeLoad;
 
     #[test]
-    fn a_narrow_terminal_loses_columns_and_no_digits() {
-        let load = Some(Load { hints: 123_456_789, clients: 987_654_321, ..Load::default() });
-        let nodes = vec![NodeView { address: "10.0.0.1:6379".into(), load, ..NodeView::default() }];
+    fn a_narrow_terminal_drops_columns_but_never_truncates_numbers() {
+        let load = Some(NodeLoad { hints: 123_456_789, clients: 987_654_321, ..NodeLoad::default() });
+        let nodes = vec![NodeOverview { address: "10.0.0.1:6379".into(), load, ..NodeOverview::default() }];
         let overview = Overview { nodes, ..Overview::default() };
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();

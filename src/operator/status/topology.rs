@@ -7,46 +7,46 @@ use std::time::Duration;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::Value as Json;
 
-use super::{StatusError, Target, field, json, print, table};
+use super::{CliError, NodeClient, field, json, print, table};
 
 /// Interval at which the node is polled for progress.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive idle polls that count as done: five seconds, because a node that has just started
 /// may not be known yet.
 const DONE_POLLS: u32 = 10;
 
 /// Output options.
 #[derive(Clone, Copy, Debug)]
-pub struct Output {
+pub struct OutputOptions {
     pub as_json: bool,
     /// Wait until the ring transition has completed.
-    pub waits: bool,
+    pub wait: bool,
 }
 
 /// Prints the state of the ring transition.
-pub fn show(target: &Target, Output { as_json, waits }: Output) -> Result<(), StatusError> {
-    if waits {
-        follow(target)?;
+pub fn show(target: &NodeClient, OutputOptions { as_json, wait }: OutputOptions) -> Result<(), CliError> {
+    if wait {
+        wait_for_transition(target)?;
     }
-    print(&json(&target.ask(&["GYRE", "TOPOLOGY"])?), as_json, text)
+    print(&json(&target.query(&["GYRE", "TOPOLOGY"])?), as_json, text)
 }
 
 /// Sends `GYRE TOPOLOGY` with the arguments `args`. On a terminal, shows progress until the transition
 /// completes; interrupting the command does not cancel the transition.
-pub fn order(target: &Target, words: &[&str], output: Output) -> Result<(), StatusError> {
-    let command: Vec<&str> = ["GYRE", "TOPOLOGY"].iter().chain(words).copied().collect();
-    target.ask(&command)?;
-    let waits = output.waits || !output.as_json && io::stderr().is_terminal();
-    show(target, Output { waits, ..output })
+pub fn request_change(target: &NodeClient, args: &[&str], output: OutputOptions) -> Result<(), CliError> {
+    let command: Vec<&str> = ["GYRE", "TOPOLOGY"].iter().chain(args).copied().collect();
+    target.query(&command)?;
+    let wait = output.wait || !output.as_json && io::stderr().is_terminal();
+    show(target, OutputOptions { wait, ..output })
 }
 
-fn follow(target: &Target) -> Result<(), StatusError> {
+fn wait_for_transition(target: &NodeClient) -> Result<(), CliError> {
     let style = ProgressStyle::with_template("{bar:30} {percent:>3} %  {elapsed}, {eta} left  {msg}");
     let bar = ProgressBar::new(100).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     let mut done = 0;
     while done < DONE_POLLS {
-        thread::sleep(POLL);
-        let status = json(&target.ask(&["GYRE", "TOPOLOGY"])?);
+        thread::sleep(POLL_INTERVAL);
+        let status = json(&target.query(&["GYRE", "TOPOLOGY"])?);
         let is_busy = status.get("changing").and_then(Json::as_bool) == Some(true);
         done = if is_busy { 0 } else { done + 1 };
         bar.set_position(percent(&status));
@@ -79,7 +79,7 @@ fn text(status: &Json) -> String {
     text.push('\n');
     let rows = nodes(status).iter().map(|node| {
         let bytes = |name| HumanBytes(node.get(name).and_then(Json::as_u64).unwrap_or_default());
-        let [filled, copied, speed, left] = match field(node, "percent").as_str() {
+        let [progress, copied, speed, left] = match field(node, "percent").as_str() {
             "100" => ["-"; 4].map(str::to_string),
             percent => [
                 format!("{percent} %"),
@@ -88,7 +88,7 @@ fn text(status: &Json) -> String {
                 format!("{} s", field(node, "seconds-left")),
             ],
         };
-        [field(node, "address"), field(node, "state"), filled, copied, speed, left, field(node, "id")]
+        [field(node, "address"), field(node, "state"), progress, copied, speed, left, field(node, "id")]
     });
     text + &table(&["ADDRESS", "STATE", "PROGRESS", "COPIED", "SPEED", "LEFT", "NODE"], rows)
 }
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_step_what_it_waits_for_and_each_node_are_shown() {
+    fn the_text_shows_the_step_its_blocker_and_each_node() {
         let status = serde_json::json!({
             "epoch": 2, "replication-factor": 3, "step": "fill", "waiting": "waiting for node 00ab",
             "nodes": [

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gyre_cluster::control::{Input, SeedNews};
+use gyre_cluster::control::{ControlInput, SeedEvent};
 use gyre_cluster::handshake::HandshakeError;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::Endpoint;
@@ -14,45 +14,45 @@ use tokio::task::spawn_local;
 use tokio_rustls::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::net::Stream;
+use crate::net::NetStream;
 use crate::peer::link::{self, Link};
 use crate::worker::Worker;
-use crate::worker::links::greet::{self, GreetError};
-use crate::worker::links::receive::{Direction, read_frames};
+use crate::worker::links::handshake::{self, ConnectError};
+use crate::worker::links::receive::{LinkDirection, read_frames};
 
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial reconnect delay, which doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
 /// The destination of a dial task.
-pub enum Target {
+pub enum DialTarget {
     /// A seed, by its index in the settings.
     Seed(usize),
     /// A member, at its address in the topology.
     Member(NodeId),
     /// A new node discovered through a seed, at the address that it advertised.
-    Fresh(NodeId, String),
+    Discovered(NodeId, String),
 }
 
 /// Spawns a dial task for each member that `worker` does not dial yet.
 pub(super) fn members(worker: &Rc<Worker>) {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return };
-    for member in topology.present() {
-        if member.id != worker.node().id && worker.dialled.borrow_mut().insert(member.id) {
-            spawn_local(keep(Rc::clone(worker), Target::Member(member.id)));
+    for member in topology.current_members() {
+        if member.id != worker.node().id && worker.dialed.borrow_mut().insert(member.id) {
+            spawn_local(maintain_link(Rc::clone(worker), DialTarget::Member(member.id)));
         }
     }
 }
 
 /// Keeps a link to `target` open, reconnecting for as long as the target is needed.
-pub async fn keep(worker: Rc<Worker>, target: Target) {
+pub async fn maintain_link(worker: Rc<Worker>, target: DialTarget) {
     let mut retry = RETRY_MIN;
     let mut last_error = String::new();
     // The node that was found at the seed's address.
-    let mut leads_to = None;
-    if matches!(target, Target::Seed(_)) && worker.node().has_formed() {
+    let mut seed_node = None;
+    if matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped() {
         // Try the members first: their addresses are most likely unchanged.
         tokio::time::sleep(RETRY_MAX).await;
     }
@@ -61,22 +61,22 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
             return;
         }
         let is_linked = |id| worker.is_connected(id);
-        let is_needless = match target {
-            Target::Member(id) | Target::Fresh(id, _) => is_linked(id),
-            Target::Seed(_) => {
+        let is_redundant = match target {
+            DialTarget::Member(id) | DialTarget::Discovered(id, _) => is_linked(id),
+            DialTarget::Seed(_) => {
                 // Dial each seed once even if all members are connected: another process with this node's ID
                 // may be running there.
-                let is_known = leads_to.is_some_and(|id| is_linked(id) || !is_any_missing(&worker));
-                worker.node().has_formed() && is_known
+                let is_known = seed_node.is_some_and(|id| is_linked(id) || !is_any_missing(&worker));
+                worker.node().is_bootstrapped() && is_known
             }
         };
-        if !is_needless {
+        if !is_redundant {
             match connect(&worker, &address, &target).await {
                 Ok(()) => (retry, last_error) = (RETRY_MIN, String::new()),
-                Err(GreetError::Linked(id)) => leads_to = Some(id),
-                Err(GreetError::Handshake(HandshakeError::SelfConnection)) => {
-                    if let (Target::Seed(seed), Some(plane)) = (target, worker.control_plane()) {
-                        plane.take(Input::Seed { seed, news: SeedNews::IsSelf });
+                Err(ConnectError::AlreadyConnected(id)) => seed_node = Some(id),
+                Err(ConnectError::Handshake(HandshakeError::SelfConnection)) => {
+                    if let (DialTarget::Seed(seed), Some(plane)) = (target, worker.control_plane()) {
+                        plane.handle(ControlInput::Seed { seed, event: SeedEvent::IsSelf });
                     }
                     return;
                 }
@@ -85,29 +85,32 @@ pub async fn keep(worker: Rc<Worker>, target: Target) {
                     let text = error.to_string();
                     if text != last_error {
                         tracing::info!(address, error = %text, "cannot connect to a peer yet, retrying");
-                        if let (Target::Seed(seed), Some(plane)) = (&target, worker.control_plane()) {
-                            plane.take(Input::Seed { seed: *seed, news: SeedNews::Failed(text.clone()) });
+                        if let (DialTarget::Seed(seed), Some(plane)) = (&target, worker.control_plane()) {
+                            plane.handle(ControlInput::Seed {
+                                seed: *seed,
+                                event: SeedEvent::Failed(text.clone()),
+                            });
                         }
                         last_error = text;
                     }
                 }
             }
         }
-        pause(&worker, &target, retry).await;
+        back_off(&worker, &target, retry).await;
         retry = (retry * 2).min(RETRY_MAX);
     }
 }
 
 /// Waits before the next attempt: for `delay_max`, or until the peer connects to this node, which it does as
 /// soon as it is back.
-async fn pause(worker: &Worker, target: &Target, at_most: Duration) {
-    let greetings = || match target {
-        Target::Member(id) | Target::Fresh(id, _) => worker.node().peers.greetings(*id),
-        Target::Seed(_) => 0,
+async fn back_off(worker: &Worker, target: &DialTarget, delay_max: Duration) {
+    let inbound_handshakes = || match target {
+        DialTarget::Member(id) | DialTarget::Discovered(id, _) => worker.node().peers.inbound_handshakes(*id),
+        DialTarget::Seed(_) => 0,
     };
-    let (before, mut waited) = (greetings(), Duration::ZERO);
-    while waited < at_most && greetings() == before {
-        let step = RETRY_MIN.min(at_most - waited);
+    let (before, mut waited) = (inbound_handshakes(), Duration::ZERO);
+    while waited < delay_max && inbound_handshakes() == before {
+        let step = RETRY_MIN.min(delay_max - waited);
         tokio::time::sleep(step).await;
         waited += step;
     }
@@ -117,61 +120,61 @@ async fn pause(worker: &Worker, target: &Target, at_most: Duration) {
 fn is_any_missing(worker: &Worker) -> bool {
     let topology = worker.node().topology.load();
     let Some(topology) = topology.as_ref() else { return false };
-    topology.present().any(|member| member.id != worker.node().id && !worker.is_connected(member.id))
+    topology.current_members().any(|member| member.id != worker.node().id && !worker.is_connected(member.id))
 }
 
 /// The current address of `target`, or `None` once it should no longer be dialed.
-fn address(worker: &Worker, target: &Target) -> Option<String> {
+fn address(worker: &Worker, target: &DialTarget) -> Option<String> {
     let node = worker.node();
     match target {
-        Target::Seed(index) => worker.config().seeds.get(*index).map(Endpoint::to_string),
-        Target::Fresh(_, address) => (!node.has_formed()).then(|| address.clone()),
-        Target::Member(id) => {
+        DialTarget::Seed(index) => worker.config().seeds.get(*index).map(Endpoint::to_string),
+        DialTarget::Discovered(_, address) => (!node.is_bootstrapped()).then(|| address.clone()),
+        DialTarget::Member(id) => {
             let topology = node.topology.load();
-            let member = topology.as_ref().as_ref()?.present().find(|member| member.id == *id)?;
+            let member = topology.as_ref().as_ref()?.current_members().find(|member| member.id == *id)?;
             Some(member.peer_addr.to_string())
         }
     }
 }
 
 /// Opens a connection, with TLS if `tls-cluster` is on.
-async fn open(worker: &Worker, address: &str) -> Result<Stream, GreetError> {
+async fn open(worker: &Worker, address: &str) -> Result<NetStream, ConnectError> {
     let connecting = TcpStream::connect(address);
     let socket =
-        tokio::time::timeout(CONNECT_TIME_MAX, connecting).await.map_err(|_| GreetError::Silent)??;
-    link::prepare(&socket)?;
+        tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| ConnectError::TimedOut)??;
+    link::set_socket_options(&socket)?;
     let credentials = worker.node().tls.load();
     let Some(peers) = credentials.as_ref().and_then(|credentials| credentials.peers.as_ref()) else {
-        return Ok(Stream::Plain(socket));
+        return Ok(NetStream::Plain(socket));
     };
     let name = ServerName::IpAddress(socket.peer_addr()?.ip().into());
-    let stream = greet::bounded(async { Ok(peers.dial.connect(name, socket).await?) }).await?;
-    Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
+    let stream = handshake::with_timeout(async { Ok(peers.dial.connect(name, socket).await?) }).await?;
+    Ok(NetStream::Tls(Box::new(TlsStream::Client(stream))))
 }
 
 /// Connects, performs the handshake, and reads from the link until it closes.
-async fn connect(worker: &Rc<Worker>, address: &str, target: &Target) -> Result<(), GreetError> {
+async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Result<(), ConnectError> {
     let mut stream = open(worker, address).await?;
-    let may_be_known = matches!(target, Target::Seed(_)) && worker.node().has_formed();
-    let is_needless = |id| may_be_known && worker.is_connected(id);
-    let (peer, rest) = greet::dialled(&mut stream, worker, &is_needless).await?;
+    let may_be_known = matches!(target, DialTarget::Seed(_)) && worker.node().is_bootstrapped();
+    let is_redundant = |id| may_be_known && worker.is_connected(id);
+    let (peer, rest) = handshake::outbound(&mut stream, worker, &is_redundant).await?;
     let id = peer.identity.node;
-    if is_needless(id) {
-        return Err(GreetError::Linked(id));
+    if is_redundant(id) {
+        return Err(ConnectError::AlreadyConnected(id));
     }
-    if worker.node().has_lapsed(peer.identity.node, peer.identity.incarnation) {
-        return Err(GreetError::Lapsed);
+    if worker.node().is_expired_member(peer.identity.node, peer.identity.incarnation) {
+        return Err(ConnectError::ExpiredMember);
     }
     let (read, write) = stream.split();
     let link = Link::to(&peer, write, &worker.node().peers);
-    let number = worker.step(|turn| {
-        if turn.shell.outboxes.connect(Rc::clone(&link)) {
+    let link_id = worker.step(|tick| {
+        if tick.shell.outboxes.connect(Rc::clone(&link)) {
             // Replies outstanding on the replaced link are lost.
-            turn.core.peer_down(turn.shell, turn.now, id);
+            tick.core.peer_down(tick.shell, tick.now, id);
         }
-        turn.core.peer_up(turn.shell, id);
-        turn.worker.clients().introduce(turn, id);
-        turn.shell.outboxes.number(Rc::clone(&link))
+        tick.core.peer_up(tick.shell, id);
+        tick.worker.clients().send_subscriptions(tick, id);
+        tick.shell.outboxes.assign_id(Rc::clone(&link))
     });
     if let Some(plane) = worker.control_plane() {
         plane.linked(&peer, target);
@@ -179,13 +182,13 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &Target) -> Result<
     if worker.node().peers.connected(id, peer.identity.instance) {
         tracing::info!(peer = %id, address, "peer is up");
     }
-    let reason = read_frames(worker, read, rest, &peer, Direction::Ours(number)).await;
+    let reason = read_frames(worker, read, rest, &peer, LinkDirection::Outbound(link_id)).await;
     link.close();
-    let is_lost = worker.step(|turn| {
-        turn.shell.outboxes.forget(number);
-        let was_in_use = turn.shell.outboxes.disconnect(&link);
+    let is_lost = worker.step(|tick| {
+        tick.shell.outboxes.remove_id(link_id);
+        let was_in_use = tick.shell.outboxes.disconnect(&link);
         if was_in_use {
-            turn.core.peer_down(turn.shell, turn.now, id);
+            tick.core.peer_down(tick.shell, tick.now, id);
         }
         was_in_use
     });

@@ -22,8 +22,8 @@ struct SocketInfo {
 /// kernel does not know that socket. May block.
 pub(super) fn is_own_user(local: SocketAddr, remote: SocketAddr) -> bool {
     let [local, remote] = [local, remote].map(canonical);
-    let far_end = query(remote, local).ok().or_else(|| search_tables(remote, local));
-    far_end == Some(SocketInfo { uid: rustix::process::geteuid().as_raw(), is_open: true })
+    let remote_socket = query(remote, local).ok().or_else(|| search_tables(remote, local));
+    remote_socket == Some(SocketInfo { uid: rustix::process::geteuid().as_raw(), is_open: true })
 }
 
 fn canonical(address: SocketAddr) -> SocketAddr {

@@ -8,76 +8,81 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use gyre_cluster::control::Input;
+use gyre_cluster::control::ControlInput;
 use gyre_cluster::coordinator::LinkId;
-use gyre_cluster::frame::{FrameLimits, Incoming, Reassembler};
-use gyre_cluster::handshake::{HandshakeError, Peer, partner};
+use gyre_cluster::frame::{FrameLimits, IncomingMessage, Reassembler};
+use gyre_cluster::handshake::{AuthenticatedPeer, HandshakeError, partner_worker};
 use gyre_cluster::message::{DecodeError, Message};
 use gyre_cluster::time::MonoMicros;
-use gyre_storage::TOUCHED_MAX;
+use gyre_storage::PREFETCH_KEYS_MAX;
 use tokio::io::AsyncReadExt;
 use tokio::task::spawn_local;
 
-use crate::net::{Moving, Reader, Stream};
-use crate::peer::link::{self, FarEnd, Link, MESSAGE_FRAME};
-use crate::peer::operands::Operands;
-use crate::worker::clients::Asker;
-use crate::worker::links::greet::{self, GreetError};
-use crate::worker::long::LONG_BYTES;
+use crate::net::{DetachedStream, NetStream, StreamReader};
+use crate::peer::link::{self, Link, MESSAGE_FRAME, RemoteEnd};
+use crate::peer::shared_buffers::SharedBuffers;
+use crate::worker::clients::RequestOrigin;
+use crate::worker::large::LARGE_VALUE_BYTES;
+use crate::worker::links::handshake::{self, ConnectError};
 use crate::worker::node::wall_us;
-use crate::worker::shell::Pace;
-use crate::worker::{Turn, Worker};
+use crate::worker::shell::LogLimiter;
+use crate::worker::{Tick, Worker};
 
 /// Minimum free buffer space for each read.
 const READ_BYTES_MIN: usize = 64 << 10;
 /// How long the connection of an expired member is kept open.
-const INFORM_TIME_MAX: Duration = Duration::from_secs(1);
+const EXPIRED_MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 thread_local! {
     /// Limits the rate at which other local users can cause log lines.
-    static OTHER_USER_LINES: RefCell<Pace> = RefCell::default();
+    static OTHER_USER_LOG_LIMITER: RefCell<LogLimiter> = RefCell::default();
 }
 
 /// The direction in which a link was established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum LinkDirection {
     /// Outbound, with this ID. Carries this node's messages. The peer replies on it only while it has no
     /// outbound link of its own.
-    Ours(LinkId),
+    Outbound(LinkId),
     /// Inbound, with this ID. Carries the peer's requests and replies.
-    Theirs(LinkId),
+    Inbound(LinkId),
     /// Inbound from an expired member. Only its topology is accepted.
-    Lapsed,
+    ExpiredMember,
 }
 
 /// Performs the handshake on an inbound connection, and hands the link to the partner of the remote worker.
 /// Runs on the control plane's worker, so that a slow handshake delays no client. `handshake_guard` is held until the
 /// handshake is over.
-pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
+pub fn accept(worker: &Rc<Worker>, stream: DetachedStream, handshake_guard: Weak<()>) {
     let worker = Rc::clone(worker);
     spawn_local(async move {
-        let _counted = counted;
-        let Ok(mut stream) = stream.arrive() else { return };
-        if let Err(error) = link::prepare(stream.socket()) {
+        let _handshake_guard = handshake_guard;
+        let Ok(mut stream) = stream.attach() else { return };
+        if let Err(error) = link::set_socket_options(stream.socket()) {
             return tracing::warn!(%error, "cannot set the socket options of a peer connection");
         }
-        match greet::accepted(&mut stream, &worker).await {
+        match handshake::inbound(&mut stream, &worker).await {
             Ok((peer, rest)) => {
                 let node = worker.node();
-                node.peers.greeted(peer.identity.node);
-                if node.has_lapsed(peer.identity.node, peer.identity.incarnation) {
-                    inform(&worker, stream, &peer, rest).await;
-                } else if let Ok(stream) = stream.depart() {
-                    let partner = partner(peer.worker, node.client_workers());
+                node.peers.record_inbound_handshake(peer.identity.node);
+                if node.is_expired_member(peer.identity.node, peer.identity.incarnation) {
+                    notify_expired_member(&worker, stream, &peer, rest).await;
+                } else if let Ok(stream) = stream.detach() {
+                    let partner = partner_worker(peer.worker, node.client_workers());
                     node.on_worker(partner.into(), move |worker| {
                         spawn_local(serve(Rc::clone(worker), stream, peer, rest));
                     });
                 }
             }
-            Err(error @ (GreetError::Second | GreetError::Handshake(HandshakeError::Twin { .. }))) => {
+            Err(
+                error @ (ConnectError::DuplicateProcess
+                | ConnectError::Handshake(HandshakeError::DuplicateProcess { .. })),
+            ) => {
                 tracing::error!(%error, from = stream.socket().peer_addr().ok().map(|at| at.to_string()), "rejected a peer");
             }
-            Err(error @ GreetError::OtherUser) if OTHER_USER_LINES.with_borrow_mut(Pace::may_pass) => {
+            Err(error @ ConnectError::OtherUser)
+                if OTHER_USER_LOG_LIMITER.with_borrow_mut(LogLimiter::allow) =>
+            {
                 tracing::warn!(%error, "rejected a peer");
             }
             Err(error) => tracing::debug!(%error, "the handshake of an inbound peer connection failed"),
@@ -86,32 +91,37 @@ pub fn accept(worker: &Rc<Worker>, stream: Moving, counted: Weak<()>) {
 }
 
 /// Serves a peer's requests until it closes the link.
-async fn serve(worker: Rc<Worker>, stream: Moving, peer: Peer, rest: BytesMut) {
-    let Ok(stream) = stream.arrive() else { return };
+async fn serve(worker: Rc<Worker>, stream: DetachedStream, peer: AuthenticatedPeer, rest: BytesMut) {
+    let Ok(stream) = stream.attach() else { return };
     let (read, write) = stream.split();
     let from = peer.identity.node;
     let link = Link::to(&peer, write, &worker.node().peers);
-    let id = worker.step(|turn| turn.shell.outboxes.number(Rc::clone(&link)));
-    let reason = read_frames(&worker, read, rest, &peer, Direction::Theirs(id)).await;
+    let id = worker.step(|tick| tick.shell.outboxes.assign_id(Rc::clone(&link)));
+    let reason = read_frames(&worker, read, rest, &peer, LinkDirection::Inbound(id)).await;
     tracing::debug!(peer = %peer.identity.node, reason, "an inbound peer connection has closed");
     // Flush first, so that a peer rejected for clock skew still learns this node's clock.
     link.flush();
     link.close();
     worker.clients().link_closed(&worker, id);
-    worker.step(|turn| {
-        turn.shell.outboxes.forget(id);
-        turn.core.link_closed(id);
-        if turn.shell.outboxes.is_answered_by(&link) {
+    worker.step(|tick| {
+        tick.shell.outboxes.remove_id(id);
+        tick.core.link_closed(id);
+        if tick.shell.outboxes.expects_replies_on(&link) {
             // The outbound link is still open, but the replies expected on this link are lost.
-            turn.core.peer_down(turn.shell, turn.now, from);
-            turn.core.peer_up(turn.shell, from);
+            tick.core.peer_down(tick.shell, tick.now, from);
+            tick.core.peer_up(tick.shell, from);
         }
     });
 }
 
 /// Sends an expired member the topology that marks it as expired, and listens for a topology showing that it
 /// has rejoined empty.
-async fn inform(worker: &Rc<Worker>, stream: Stream, peer: &Peer, rest: BytesMut) {
+async fn notify_expired_member(
+    worker: &Rc<Worker>,
+    stream: NetStream,
+    peer: &AuthenticatedPeer,
+    rest: BytesMut,
+) {
     let from = peer.identity.node;
     tracing::warn!(
         peer = %from,
@@ -121,35 +131,35 @@ async fn inform(worker: &Rc<Worker>, stream: Stream, peer: &Peer, rest: BytesMut
     let link = Link::to(peer, write, &worker.node().peers);
     if let Some(topology) = worker.node().topology.load().as_ref() {
         let message = Message::Topology { bytes: &topology.encode() };
-        link.push(&message, worker.node().clock.now(), &mut Operands::default());
+        link.push(&message, worker.node().clock.now(), &mut SharedBuffers::default());
         link.flush();
     }
-    let reading = read_frames(worker, read, rest, peer, Direction::Lapsed);
+    let reading = read_frames(worker, read, rest, peer, LinkDirection::ExpiredMember);
     // The peer reconnects afterward, whatever its state.
-    let _ = tokio::time::timeout(INFORM_TIME_MAX, reading).await;
+    let _ = tokio::time::timeout(EXPIRED_MEMBER_TIMEOUT, reading).await;
     link.close();
 }
 
 /// Dispatches each message on the link until it closes. Returns the reason why it closed.
 pub async fn read_frames(
     worker: &Rc<Worker>,
-    mut read: Reader,
+    mut read: StreamReader,
     mut buffer: BytesMut,
-    peer: &Peer,
-    direction: Direction,
+    peer: &AuthenticatedPeer,
+    direction: LinkDirection,
 ) -> String {
     let mut reassembler = Reassembler::new(FrameLimits::default());
-    let far_end = FarEnd::of(peer);
+    let remote_end = RemoteEnd::of(peer);
     loop {
         if !buffer.is_empty() {
-            let taken = worker.step(|turn| {
-                if turn.shell.outboxes.heard(far_end, turn.now.mono) {
-                    turn.core.heard(far_end.node);
+            let result = worker.step(|tick| {
+                if tick.shell.outboxes.record_progress(remote_end, tick.now.mono) {
+                    tick.core.on_peer_activity(remote_end.node);
                 }
-                take_frames(turn, &mut reassembler, &buffer, peer, direction)
+                process_frames(tick, &mut reassembler, &buffer, peer, direction)
             });
-            worker.end_full_turn();
-            match taken {
+            worker.end_tick_if_full();
+            match result {
                 Ok((consumed, needed)) => {
                     buffer.advance(consumed);
                     buffer.reserve(needed.saturating_sub(buffer.len()));
@@ -168,81 +178,81 @@ pub async fn read_frames(
 
 /// Processes all complete frames in `buffer`. Returns the bytes consumed, and the bytes that the next frame
 /// needs.
-fn take_frames(
-    turn: &mut Turn<'_>,
+fn process_frames(
+    tick: &mut Tick<'_>,
     reassembler: &mut Reassembler,
     buffer: &[u8],
-    peer: &Peer,
-    direction: Direction,
+    peer: &AuthenticatedPeer,
+    direction: LinkDirection,
 ) -> Result<(usize, usize), String> {
     let mut consumed = 0;
-    let mut arrived = Vec::with_capacity(TOUCHED_MAX);
+    let mut batch = Vec::with_capacity(PREFETCH_KEYS_MAX);
     loop {
-        let (mut end, mut long) = (None, None);
-        while arrived.len() < TOUCHED_MAX && end.is_none() && long.is_none() {
+        let (mut result, mut large) = (None, None);
+        while batch.len() < PREFETCH_KEYS_MAX && result.is_none() && large.is_none() {
             match reassembler.next(buffer.get(consumed..).unwrap_or_default()) {
                 Ok(step) => {
                     consumed += step.consumed;
                     match step.message {
-                        Some(Incoming { kind, hlc, payload: Cow::Owned(bytes) }) => {
-                            long = Some((kind, hlc, Bytes::from(bytes)));
+                        Some(IncomingMessage { kind, hlc, payload: Cow::Owned(bytes) }) => {
+                            large = Some((kind, hlc, Bytes::from(bytes)));
                         }
-                        Some(incoming) => arrived.push(incoming),
-                        None => end = Some(Ok((consumed, step.needed))),
+                        Some(incoming) => batch.push(incoming),
+                        None => result = Some(Ok((consumed, step.needed))),
                     }
                 }
-                Err(error) => end = Some(Err(error.to_string())),
+                Err(error) => result = Some(Err(error.to_string())),
             }
         }
-        take_messages(turn, &arrived, peer, direction)?;
-        arrived.clear();
-        if let Some((kind, hlc, payload)) = long {
-            turn.shell.outboxes.operands.lend(payload.clone());
-            let incoming = Incoming { kind, hlc, payload: Cow::Borrowed(&payload) };
-            take_messages(turn, &[incoming], peer, direction)?;
-            turn.shell.outboxes.operands.lend(Bytes::new());
+        process_messages(tick, &batch, peer, direction)?;
+        batch.clear();
+        if let Some((kind, hlc, payload)) = large {
+            tick.shell.outboxes.shared_buffers.register(payload.clone());
+            let incoming = IncomingMessage { kind, hlc, payload: Cow::Borrowed(&payload) };
+            process_messages(tick, &[incoming], peer, direction)?;
+            tick.shell.outboxes.shared_buffers.register(Bytes::new());
         }
-        if let Some(end) = end {
-            for request in reassembler.unfinished().filter_map(Message::answered_in) {
-                turn.core.moved(request, turn.now.mono);
+        if let Some(result) = result {
+            for request in reassembler.unfinished().filter_map(Message::large_reply_id) {
+                tick.core.extend_deadline(request, tick.now.mono);
             }
-            return end;
+            return result;
         }
     }
 }
 
-/// Processes a batch of up to [`TOUCHED_MAX`] messages.
-fn take_messages(
-    turn: &mut Turn<'_>,
-    arrived: &[Incoming<'_>],
-    peer: &Peer,
-    direction: Direction,
+/// Processes a batch of up to [`PREFETCH_KEYS_MAX`] messages.
+fn process_messages(
+    tick: &mut Tick<'_>,
+    batch: &[IncomingMessage<'_>],
+    peer: &AuthenticatedPeer,
+    direction: LinkDirection,
 ) -> Result<(), String> {
-    let messages: Vec<_> = arrived.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
+    let messages: Vec<_> = batch.iter().map(|incoming| Message::decode(&incoming.payload)).collect();
     let read = messages.iter().filter_map(|message| message.as_ref().ok()?.key_read());
-    turn.node.store.touch(read.map(|key| key.hash64()));
-    for (incoming, message) in arrived.iter().zip(messages) {
-        take_message(turn, incoming, message, peer, direction)?;
+    tick.node.store.prefetch(read.map(|key| key.hash64()));
+    for (incoming, message) in batch.iter().zip(messages) {
+        process_message(tick, incoming, message, peer, direction)?;
     }
     Ok(())
 }
 
-fn take_message(
-    turn: &mut Turn<'_>,
-    incoming: &Incoming<'_>,
+fn process_message(
+    tick: &mut Tick<'_>,
+    incoming: &IncomingMessage<'_>,
     message: Result<Message<'_>, DecodeError>,
-    peer: &Peer,
-    direction: Direction,
+    peer: &AuthenticatedPeer,
+    direction: LinkDirection,
 ) -> Result<(), String> {
     let from = peer.identity.node;
-    if direction == Direction::Lapsed {
-        return take_document(turn, incoming, message.as_ref().ok(), peer);
+    if direction == LinkDirection::ExpiredMember {
+        return process_expired_member_message(tick, incoming, message.as_ref().ok(), peer);
     }
-    if incoming.kind == MESSAGE_FRAME && Message::is_about_clocks(&incoming.payload) {
-        return take_clock_message(turn, incoming, message, peer, direction);
+    if incoming.kind == MESSAGE_FRAME && Message::is_ping_or_pong(&incoming.payload) {
+        return process_clock_message(tick, incoming, message, peer, direction);
     }
-    if let Err(drift) = turn.node.clock.observe(incoming.hlc, turn.now.wall) {
-        turn.node.clock_refusals.fetch_add(1, Ordering::Relaxed);
+    if let Err(drift) = tick.node.clock.observe(incoming.hlc, tick.now.wall) {
+        tick.node.clock_rejections.fetch_add(1, Ordering::Relaxed);
         tracing::error!(peer = %from, %drift, "a peer's clock is too far ahead: rejecting its messages");
         return Err(drift.to_string());
     }
@@ -251,40 +261,44 @@ fn take_message(
         return Ok(());
     }
     match message {
-        Ok(Message::Topology { bytes }) => turn.node.merge_topology(from, bytes),
+        Ok(Message::Topology { bytes }) => tick.node.merge_topology(from, bytes),
         Ok(Message::Closing) => {
-            if turn.shell.outboxes.leads_to(FarEnd::of(peer)) {
-                turn.core.peer_closes(turn.shell, turn.now, from);
+            if tick.shell.outboxes.leads_to(RemoteEnd::of(peer)) {
+                tick.core.peer_closing(tick.shell, tick.now, from);
             }
         }
-        Ok(Message::Channels { request, bytes }) => {
-            if let Direction::Ours(link) | Direction::Theirs(link) = direction {
-                let clients = turn.worker.clients();
-                clients.take_step(turn, (from, link), request, bytes).map_err(|error| error.to_string())?;
+        Ok(Message::PubSub { request, bytes }) => {
+            if let LinkDirection::Outbound(link) | LinkDirection::Inbound(link) = direction {
+                let clients = tick.worker.clients();
+                clients
+                    .handle_pubsub_message(tick, (from, link), request, bytes)
+                    .map_err(|error| error.to_string())?;
             }
         }
-        Ok(Message::Run { request, bytes }) => {
-            if let Direction::Ours(link) | Direction::Theirs(link) = direction {
-                turn.worker.clients().run(turn.worker, Asker::Peer { link, request }, bytes);
+        Ok(Message::RunTransaction { request, bytes }) => {
+            if let LinkDirection::Outbound(link) | LinkDirection::Inbound(link) = direction {
+                tick.worker.clients().run(tick.worker, RequestOrigin::Peer { link, request }, bytes);
             }
         }
         Ok(message) => match direction {
-            Direction::Ours(link) | Direction::Theirs(link) if is_for_control_plane(&message) => {
+            LinkDirection::Outbound(link) | LinkDirection::Inbound(link)
+                if is_for_control_plane(&message) =>
+            {
                 let mut bytes = Vec::new();
                 message.encode(&mut bytes);
-                turn.node.on_control_plane(move |plane| plane.receive(from, link, &bytes));
+                tick.node.on_control_plane(move |plane| plane.receive(from, link, &bytes));
             }
-            Direction::Ours(link) | Direction::Theirs(link) => {
+            LinkDirection::Outbound(link) | LinkDirection::Inbound(link) => {
                 if let Message::Repair { record, .. } = &message
                     && record.is_plain()
-                    && record.encoded().len() >= LONG_BYTES
+                    && record.encoded().len() >= LARGE_VALUE_BYTES
                 {
                     // Share the record's buffer, so that storing it needs no further copy.
-                    turn.shell.outboxes.operands.lend(Bytes::from_owner(record.clone()));
+                    tick.shell.outboxes.shared_buffers.register(Bytes::from_owner(record.clone()));
                 }
-                turn.core.receive(turn.shell, turn.now, from, link, message);
+                tick.core.receive(tick.shell, tick.now, from, link, message);
             }
-            Direction::Lapsed => {}
+            LinkDirection::ExpiredMember => {}
         },
         // Sent by a newer peer during a rolling upgrade.
         Err(DecodeError::UnknownKind { .. }) => {}
@@ -296,31 +310,31 @@ fn take_message(
 fn is_for_control_plane(message: &Message<'_>) -> bool {
     matches!(
         message,
-        Message::Forming { .. }
+        Message::Bootstrap { .. }
             | Message::Gossip { .. }
-            | Message::Exchange { .. }
-            | Message::Purge { .. }
-            | Message::Used { .. }
-            | Message::AskChanges { .. }
+            | Message::AntiEntropy { .. }
+            | Message::TombstoneGc { .. }
+            | Message::KeyUsage { .. }
+            | Message::ChangesRequest { .. }
             | Message::Changes { .. }
-            | Message::Decide { .. }
+            | Message::RingPaxos { .. }
     )
 }
 
 /// Handles a message from an expired member, ignoring everything but its topology. Closes the link once the
 /// member has rejoined empty.
-fn take_document(
-    turn: &mut Turn<'_>,
-    incoming: &Incoming<'_>,
+fn process_expired_member_message(
+    tick: &mut Tick<'_>,
+    incoming: &IncomingMessage<'_>,
     message: Option<&Message<'_>>,
-    peer: &Peer,
+    peer: &AuthenticatedPeer,
 ) -> Result<(), String> {
     if incoming.kind == MESSAGE_FRAME
         && let Some(Message::Topology { bytes }) = message
     {
-        turn.node.merge_topology(peer.identity.node, bytes);
+        tick.node.merge_topology(peer.identity.node, bytes);
     }
-    if turn.node.has_lapsed(peer.identity.node, peer.identity.incarnation) {
+    if tick.node.is_expired_member(peer.identity.node, peer.identity.incarnation) {
         Ok(())
     } else {
         Err("the peer has rejoined empty".into())
@@ -329,27 +343,27 @@ fn take_document(
 
 /// Handles a clock probe or its reply. These bypass the drift check, because they are needed to determine
 /// which clock is wrong.
-fn take_clock_message(
-    turn: &mut Turn<'_>,
-    incoming: &Incoming<'_>,
+fn process_clock_message(
+    tick: &mut Tick<'_>,
+    incoming: &IncomingMessage<'_>,
     message: Result<Message<'_>, DecodeError>,
-    peer: &Peer,
-    direction: Direction,
+    peer: &AuthenticatedPeer,
+    direction: LinkDirection,
 ) -> Result<(), String> {
     match message.map_err(|error| error.to_string())? {
         Message::Pong { nonce, reading } => {
-            turn.node.peers.answered(peer.identity.node, peer.identity.instance, MonoMicros(nonce));
+            tick.node.peers.record_pong(peer.identity.node, peer.identity.instance, MonoMicros(nonce));
             if let Some(reading) = reading {
-                let (peer, asked_at, hlc) = (peer.identity.node, MonoMicros(nonce), incoming.hlc);
-                turn.node.tell_control(Input::Clock { peer, asked_at, reading, hlc });
+                let (peer, sent_at, hlc) = (peer.identity.node, MonoMicros(nonce), incoming.hlc);
+                tick.node.notify_control(ControlInput::Clock { peer, sent_at, reading, hlc });
             }
         }
         Message::Ping { nonce } => {
-            if let Direction::Theirs(link) = direction {
-                let clock = &turn.node.clock;
-                let reading = clock.reading(turn.node.now().mono, wall_us());
+            if let LinkDirection::Inbound(link) = direction {
+                let clock = &tick.node.clock;
+                let reading = clock.reading(tick.node.now().mono, wall_us());
                 let pong = Message::Pong { nonce, reading: Some(reading) };
-                turn.shell.outboxes.respond(link, &pong, clock.now());
+                tick.shell.outboxes.respond(link, &pong, clock.now());
             }
         }
         _ => {}

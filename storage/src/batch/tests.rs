@@ -1,6 +1,6 @@
 //! Round-trip tests of the batch encoding.
 
-use super::changes::Change;
+use super::operations::Operation;
 use super::*;
 use crate::row::{Body, Cell};
 use crate::version::UnixMillis;
@@ -16,7 +16,7 @@ fn row(expiry: Option<u64>) -> Row<'static> {
 }
 
 #[test]
-fn what_was_added_comes_back_in_order() {
+fn operations_decode_in_insertion_order() {
     let mut batch = Batch::default();
     batch.push(&row(None));
     batch.push(&row(Some(7)));
@@ -27,42 +27,47 @@ fn what_was_added_comes_back_in_order() {
     assert_eq!((batch.len(), batch.newest()), (2, Hlc(9)));
     let encoded = batch.encoded().to_vec();
     assert_eq!(encoded[8..12], 7u32.to_le_bytes(), "rows, index entry, metadata record, hint, deletions");
-    let changes: Vec<Change<'_>> = changes(&encoded).map(Result::unwrap).collect();
-    let families: Vec<Family> = changes.iter().map(|change| change.family).collect();
+    let decoded: Vec<Operation<'_>> = operations(&encoded).map(Result::unwrap).collect();
+    let families: Vec<Family> = decoded.iter().map(|operation| operation.family).collect();
     use Family::{Expiry, Hints, Meta, Rows};
     assert_eq!(families, [Rows, Rows, Expiry, Meta, Hints, Rows, Hints]);
-    assert_eq!(changes[2].key[..8], 7u64.to_be_bytes());
-    assert_eq!(changes[2].key[8..], *changes[1].key);
-    assert_eq!((changes[3].key, changes[3].value), (&b"name"[..], Some(&b"bytes"[..])));
-    assert_eq!(changes[4].value, Some(&Hint::value(Hlc(9), 4)[..]));
-    assert_eq!((changes[5].key, changes[5].value), (&b"row"[..], None));
-    assert_eq!((changes[6].key, changes[6].value), (&b"hint"[..], None));
+    assert_eq!(decoded[2].key[..8], 7u64.to_be_bytes());
+    assert_eq!(decoded[2].key[8..], *decoded[1].key);
+    assert_eq!((decoded[3].key, decoded[3].value), (&b"name"[..], Some(&b"bytes"[..])));
+    assert_eq!(decoded[4].value, Some(&Hint::value(Hlc(9), 4)[..]));
+    assert_eq!((decoded[5].key, decoded[5].value), (&b"row"[..], None));
+    assert_eq!((decoded[6].key, decoded[6].value), (&b"hint"[..], None));
 }
 
 #[test]
-fn a_string_goes_if_a_newer_one_follows_and_nothing_depends_on_it() {
+fn a_superseded_string_is_coalesced_unless_other_entries_depend_on_it() {
     let newer = Row { version: Version { hlc: Hlc(10), node: 1 }, body: Body::Tombstone, ..row(None) };
-    let of = |rows: &[Row<'_>]| {
+    let batch_of = |rows: &[Row<'_>]| {
         let mut batch = Batch::default();
         rows.iter().for_each(|row| batch.push(row));
         batch
     };
-    assert_eq!(of(&[row(None), newer]).encoded(), of(&[newer]).encoded());
+    assert_eq!(batch_of(&[row(None), newer]).encoded(), batch_of(&[newer]).encoded());
     let long = vec![0; 2 * PART_BYTES];
     let counter = Body::Counter { base: Version::ZERO, sum: 1 };
-    for kept in [
+    for retained in [
         Row { version: Version { hlc: Hlc(11), node: 1 }, ..row(None) },
         Row { key: KeyRef::at(3, b"bar", newer.key.position), ..row(None) },
         Row { cell: Cell::Counter { actor: 1 }, body: counter, ..row(None) },
         Row { body: Body::Value(&long), ..row(None) },
         row(Some(7)),
     ] {
-        assert_eq!(of(&[kept, newer]).len(), 2, "{:?}", (kept.key, kept.cell, kept.version, kept.expiry));
+        assert_eq!(
+            batch_of(&[retained, newer]).len(),
+            2,
+            "{:?}",
+            (retained.key, retained.cell, retained.version, retained.expiry)
+        );
     }
 }
 
 #[test]
-fn cleared_batch_is_like_a_new_one_and_keeps_little() {
+fn a_cleared_batch_equals_a_new_one_and_releases_excess_capacity() {
     let mut batch = Batch::default();
     let large = vec![0; 3 * RETAINED_BYTES_MAX];
     batch.push(&Row { body: Body::Value(&large), ..row(None) });
@@ -74,12 +79,12 @@ fn cleared_batch_is_like_a_new_one_and_keeps_little() {
 }
 
 #[test]
-fn damaged_batch_gives_an_error_and_ends() {
+fn decoding_a_truncated_batch_ends_with_an_error() {
     let mut batch = Batch::default();
     batch.push(&row(Some(7)));
     let encoded = batch.encoded().to_vec();
     for end in HEADER_BYTES + 1..encoded.len() {
-        let results: Vec<_> = changes(&encoded[..end]).collect();
+        let results: Vec<_> = operations(&encoded[..end]).collect();
         assert!(results.len() <= 2);
         let is_cut_between = results.iter().all(Result::is_ok) && results.len() == 1;
         assert!(is_cut_between || results.last().is_some_and(Result::is_err), "cut at {end}");

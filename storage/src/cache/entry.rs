@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::ENTRY_OVERHEAD_BYTES;
-use crate::census::Change;
-use crate::counted::Counted;
 use crate::key::KeyRef;
-use crate::record::{Collection, Life, Record, RecordBuilder, Register};
+use crate::key_counts::ExpiryTransition;
+use crate::record::{Collection, EffectiveExpiry, Record, RecordBuilder, Register};
 use crate::row::{Body, Cell, Row};
 use crate::version::Version;
+use crate::visibility::Visibility;
 
 /// A cached key. One allocation holds the database number, the key bytes and, from `start` on, the encoded
 /// record. Elements are held separately.
@@ -21,12 +21,12 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn is_of(&self, key: KeyRef<'_>) -> bool {
+    pub(super) fn has_key(&self, key: KeyRef<'_>) -> bool {
         self.bytes.get(..self.start as usize).and_then(<[u8]>::split_first) == Some((&key.db, key.key))
     }
 
     pub(super) fn record(&self) -> Record {
-        Record::shared(&self.bytes, self.start as usize).with_collection(self.collection.clone())
+        Record::from_shared(&self.bytes, self.start as usize).with_collection(self.collection.clone())
     }
 
     pub(super) fn elements_bytes(&self) -> usize {
@@ -35,10 +35,10 @@ impl Entry {
 
     /// The version of the key's register.
     pub(super) fn record_base(&self) -> Version {
-        Record::shared(&self.bytes, self.start as usize).base()
+        Record::from_shared(&self.bytes, self.start as usize).base()
     }
 
-    pub(super) fn weight(&self) -> usize {
+    pub(super) fn size(&self) -> usize {
         self.bytes.len() + ENTRY_OVERHEAD_BYTES
     }
 }
@@ -48,19 +48,22 @@ impl Entry {
 pub(super) fn merge_into(
     entry: &Entry,
     row: &Row<'_>,
-    counted: &Counted,
+    visibility: &Visibility,
     scratch: &mut Vec<u8>,
-) -> Option<Change> {
+) -> Option<ExpiryTransition> {
     let record = entry.record();
     put_entry_key(scratch, row.key);
     if row.cell == Cell::Register && record.is_plain() {
         let new = Register::of(row)?;
-        if record.register().is_some_and(|own| !own.yields_to(&new)) {
+        if record.register().is_some_and(|own| !own.is_superseded_by(&new)) {
             return None;
         }
         encode_row(row, scratch);
-        let horizon = counted.horizon(row.key.db);
-        return Some(Change { before: Some(record.life(horizon)), after: Life::of_row(row, horizon) });
+        let flush_version = visibility.flush_version(row.key.db);
+        return Some(ExpiryTransition {
+            before: Some(record.effective_expiry(flush_version)),
+            after: EffectiveExpiry::from_row(row, flush_version),
+        });
     }
     let mut builder = RecordBuilder::from(&record);
     builder.add(row);
@@ -68,19 +71,19 @@ pub(super) fn merge_into(
     if scratch.get(entry.start as usize..) == Some(record.head()) {
         return None;
     }
-    let life = |record| counted.life(row.key.slot(), row.key.db, record);
-    let before = life(record.clone());
+    let effective_expiry = |record| visibility.effective_expiry(row.key.slot(), row.key.db, record);
+    let before = effective_expiry(record.clone());
     // A counter row based on a register that has not arrived yet replaces the actor's currently visible row.
-    let is_counted_on =
-        before != Life::NONE && matches!(row.body, Body::Counter { base, .. } if base == record.base());
-    let after = if is_counted_on && !record.has_sibling_cells() {
+    let is_increment_of_live_key = before != EffectiveExpiry::ABSENT
+        && matches!(row.body, Body::Counter { base, .. } if base == record.base());
+    let after = if is_increment_of_live_key && !record.has_sibling_cells() {
         before
     } else {
-        let head = Record::shared(&Arc::from(scratch.as_slice()), entry.start as usize);
+        let head = Record::from_shared(&Arc::from(scratch.as_slice()), entry.start as usize);
         let elements = record.elements().map(|elements| elements.above(head.base())).unwrap_or_default();
-        life(head.with_elements(elements))
+        effective_expiry(head.with_elements(elements))
     };
-    Some(Change { before: Some(before), after })
+    Some(ExpiryTransition { before: Some(before), after })
 }
 
 pub(super) fn put_entry_key(out: &mut Vec<u8>, key: KeyRef<'_>) {

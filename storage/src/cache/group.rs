@@ -9,9 +9,9 @@ pub(super) const GROUPS_PER_STRIPE: usize = 256;
 
 /// The state of a group. The fields are adjacent so that an access costs a single cache miss.
 pub(super) struct Group {
-    pub(super) begun: AtomicU64,
+    pub(super) started: AtomicU64,
     /// Changes only under the stripe's lock.
-    pub(super) done: AtomicU64,
+    pub(super) finished: AtomicU64,
     /// High-water mark: the highest finished version, as timestamp and node ID. Accessed only under the
     /// stripe's lock.
     mark: [AtomicU64; 2],
@@ -20,7 +20,7 @@ pub(super) struct Group {
 impl Group {
     pub(super) fn new(mark: Version) -> Group {
         let mark = [AtomicU64::new(mark.hlc.0), AtomicU64::new(mark.node)];
-        Group { begun: AtomicU64::default(), done: AtomicU64::default(), mark }
+        Group { started: AtomicU64::default(), finished: AtomicU64::default(), mark }
     }
 
     /// Raises the mark to `version`. Returns whether `version` was above the previous mark.
@@ -37,16 +37,16 @@ impl Group {
 }
 
 /// A stripe index and a global group index.
-pub(super) struct GroupAt {
+pub(super) struct GroupLocation {
     pub(super) stripe: usize,
     pub(super) group: usize,
 }
 
-impl GroupAt {
-    pub(super) fn of(hash: u64) -> GroupAt {
+impl GroupLocation {
+    pub(super) fn of(hash: u64) -> GroupLocation {
         // The table takes its bucket from the low bits and its tag from the top seven.
         let bits = (hash >> 40) as usize;
         let stripe = bits % STRIPES;
-        GroupAt { stripe, group: stripe * GROUPS_PER_STRIPE + (bits / STRIPES) % GROUPS_PER_STRIPE }
+        GroupLocation { stripe, group: stripe * GROUPS_PER_STRIPE + (bits / STRIPES) % GROUPS_PER_STRIPE }
     }
 }

@@ -9,33 +9,33 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use super::group::GroupAt;
+use super::group::GroupLocation;
 use super::{Record, RowCache, Stripe, put_entry_key};
 use crate::key::KeyRef;
 use crate::row::Row;
 
 /// The key that is being loaded. Only one load runs at a time.
 #[derive(Debug, Default)]
-pub(super) struct Loading(Mutex<Option<Loaded>>);
+pub(super) struct Loading(Mutex<Option<PendingLoad>>);
 
 #[derive(Debug)]
-struct Loaded {
+struct PendingLoad {
     hash: u64,
     /// Database number and key, encoded as in an entry.
     key: Vec<u8>,
     /// The rows that finished since the load began.
-    missed: Record,
+    buffered: Record,
     /// The record read from the engine, once the read is complete.
     read: Option<Record>,
 }
 
 impl Loading {
     /// Buffers a finished `row`, whose key hashes to `hash`, if it belongs to the key being loaded.
-    pub(super) fn finished(&self, hash: u64, row: &Row<'_>) {
-        if let Some(loaded) = self.0.lock().as_mut().filter(|loaded| loaded.hash == hash)
-            && loaded.key.split_first() == Some((&row.key.db, row.key.key))
+    pub(super) fn buffer_row(&self, hash: u64, row: &Row<'_>) {
+        if let Some(load) = self.0.lock().as_mut().filter(|load| load.hash == hash)
+            && load.key.split_first() == Some((&row.key.db, row.key.key))
         {
-            loaded.missed.add(row);
+            load.buffered.add(row);
         }
     }
 }
@@ -45,10 +45,10 @@ impl RowCache {
     /// Registers `key` before it is read for [`RowCache::end_loading`]. No other load may be in progress.
     pub(crate) fn begin_loading(&self, key: KeyRef<'_>) {
         let hash = key.hash64();
-        let _stripe = self.stripes[GroupAt::of(hash).stripe].lock();
+        let _stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
         let mut name = Vec::with_capacity(1 + key.key.len());
         put_entry_key(&mut name, key);
-        *self.loading.0.lock() = Some(Loaded { hash, key: name, missed: Record::ABSENT, read: None });
+        *self.loading.0.lock() = Some(PendingLoad { hash, key: name, buffered: Record::ABSENT, read: None });
         self.is_loading.store(true, Ordering::SeqCst);
     }
 
@@ -56,36 +56,39 @@ impl RowCache {
     /// Returns the record that the reader must use.
     pub(crate) fn end_loading(&self, key: KeyRef<'_>, record: Record) -> Record {
         let hash = key.hash64();
-        let mut stripe = self.stripes[GroupAt::of(hash).stripe].lock();
+        let mut stripe = self.stripes[GroupLocation::of(hash).stripe].lock();
         let mut loading = self.loading.0.lock();
-        let Some(loaded) = loading.as_mut().filter(|loaded| loaded.hash == hash) else { return record };
-        let record = record.merge(&std::mem::take(&mut loaded.missed));
-        loaded.read = Some(record.clone());
+        let Some(load) = loading.as_mut().filter(|load| load.hash == hash) else { return record };
+        let record = record.merge(&std::mem::take(&mut load.buffered));
+        load.read = Some(record.clone());
         drop(loading);
-        self.enter_loaded(&mut stripe, &GroupAt::of(hash));
+        self.try_insert_loaded(&mut stripe, &GroupLocation::of(hash));
         record
     }
 
     /// Creates the entry for the key being loaded if the key belongs to the group at `location`, the read is
     /// complete, and no row of the group is in flight.
-    pub(super) fn enter_loaded(&self, stripe: &mut Stripe, place: &GroupAt) {
-        let group = &self.groups[place.group];
+    pub(super) fn try_insert_loaded(&self, stripe: &mut Stripe, location: &GroupLocation) {
+        let group = &self.groups[location.group];
         let mut loading = self.loading.0.lock();
-        let is_read =
-            loading.as_ref().is_some_and(|it| GroupAt::of(it.hash).group == place.group && it.read.is_some());
-        if !is_read || group.begun.load(Ordering::SeqCst) != group.done.load(Ordering::SeqCst) {
+        let is_read = loading
+            .as_ref()
+            .is_some_and(|it| GroupLocation::of(it.hash).group == location.group && it.read.is_some());
+        if !is_read || group.started.load(Ordering::SeqCst) != group.finished.load(Ordering::SeqCst) {
             return;
         }
-        let Some(Loaded { hash, key: name, missed, read: Some(record) }) = loading.take() else { return };
+        let Some(PendingLoad { hash, key: name, buffered, read: Some(record) }) = loading.take() else {
+            return;
+        };
         self.is_loading.store(false, Ordering::SeqCst);
         let Some((&db, key)) = name.split_first() else { return };
         let key = KeyRef::new(db, key);
-        let record = record.merge(&missed);
-        if stripe.has_room_for(key, record.head().len()) {
+        let record = record.merge(&buffered);
+        if stripe.fits(key, record.head().len()) {
             let bytes = [&name, record.head()].concat();
-            self.counting_elements(stripe, |stripe| {
+            self.with_element_accounting(stripe, |stripe| {
                 stripe.remove(hash, key);
-                stripe.insert_absent(hash, key, &bytes, record.collection().cloned());
+                stripe.insert_if_absent(hash, key, &bytes, record.collection().cloned());
             });
         }
     }
@@ -94,7 +97,7 @@ impl RowCache {
     /// deleted.
     pub(crate) fn cancel_loading(&self, hash: u64) {
         if self.is_loading.load(Ordering::Relaxed)
-            && self.loading.0.lock().take_if(|loaded| loaded.hash == hash).is_some()
+            && self.loading.0.lock().take_if(|load| load.hash == hash).is_some()
         {
             self.is_loading.store(false, Ordering::SeqCst);
         }

@@ -17,27 +17,27 @@ struct Model {
     written: HashMap<usize, Record>,
     finished: HashMap<usize, Record>,
     /// Deleted rows that readers may still see until their deletion ends.
-    leaving: HashMap<usize, Record>,
+    being_deleted: HashMap<usize, Record>,
     /// Number of times each key's rows were deleted.
-    forgotten: HashMap<usize, u64>,
+    deletions: HashMap<usize, u64>,
 }
 
 /// An operation in progress.
-enum Doing {
+enum Operation {
     Write {
         rows: Vec<(usize, Row<'static>)>,
-        begun: Vec<Begun>,
+        tickets: Vec<WriteTicket>,
         engine_done: bool,
         finished: usize,
     },
     Read {
         key: usize,
         ticket: MissTicket,
-        floor: [Record; 2],
+        lower_bounds: [Record; 2],
         record: Option<Record>,
-        forgotten: u64,
+        deletions: u64,
     },
-    Forget {
+    Delete {
         key: usize,
         record: Record,
         engine_done: bool,
@@ -50,9 +50,9 @@ enum Doing {
 
 /// The rows of `record` that `covering` does not cover.
 fn minus(record: &Record, covering: &Record) -> Record {
-    let mut left = RecordBuilder::default();
-    record.rows(KeyRef::new(0, b"")).filter(|row| !covering.covers(row)).for_each(|row| left.add(&row));
-    left.build()
+    let mut remaining = RecordBuilder::default();
+    record.rows(KeyRef::new(0, b"")).filter(|row| !covering.covers(row)).for_each(|row| remaining.add(&row));
+    remaining.build()
 }
 
 const KEYS: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
@@ -91,10 +91,10 @@ fn covers(record: &Record, other: &Record) -> bool {
 struct World {
     cache: RowCache,
     model: Model,
-    doing: Vec<Doing>,
+    operations: Vec<Operation>,
     scratch: Vec<u8>,
     /// The rows returned to clients so far, per key, to check that reads are monotonic.
-    shown: HashMap<usize, Record>,
+    returned: HashMap<usize, Record>,
 }
 
 impl World {
@@ -102,147 +102,153 @@ impl World {
         World {
             cache: RowCache::new(bytes_max, Version::ZERO),
             model: Model::default(),
-            doing: Vec::new(),
+            operations: Vec::new(),
             scratch: Vec::new(),
-            shown: HashMap::new(),
+            returned: HashMap::new(),
         }
     }
 
     fn start_write(&mut self, rows: Vec<(usize, Row<'static>)>) {
-        let known: Vec<bool> = rows.iter().map(|(key, _)| self.cache.knows(hash(*key))).collect();
-        let begin = |((key, _), known): (&(usize, _), _)| self.cache.begin(hash(*key), known);
-        let begun = rows.iter().zip(known).map(begin).collect();
-        self.doing.push(Doing::Write { rows, begun, engine_done: false, finished: 0 });
+        let may_exist: Vec<bool> = rows.iter().map(|(key, _)| self.cache.may_contain(hash(*key))).collect();
+        let begin = |((key, _), may_exist): (&(usize, _), _)| self.cache.begin(hash(*key), may_exist);
+        let tickets = rows.iter().zip(may_exist).map(begin).collect();
+        self.operations.push(Operation::Write { rows, tickets, engine_done: false, finished: 0 });
     }
 
     fn start_read(&mut self, key: usize) {
         let finished = self.model.finished.entry(key).or_default().clone();
-        let shown = self.shown.entry(key).or_default().clone();
+        let returned = self.returned.entry(key).or_default().clone();
         // While rows are being deleted, one reader may see them and the next may not.
-        let leaving = self.model.leaving.entry(key).or_default();
-        let floor = [finished, shown].map(|known| minus(&known, leaving));
+        let being_deleted = self.model.being_deleted.entry(key).or_default();
+        let lower_bounds = [finished, returned].map(|record| minus(&record, being_deleted));
         match self.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)) {
-            Lookup::Hit(record) => self.show(key, &record, &floor),
-            Lookup::Absent => self.show(key, &Record::ABSENT, &floor),
+            Lookup::Hit(record) => self.check_read(key, &record, &lower_bounds),
+            Lookup::Absent => self.check_read(key, &Record::ABSENT, &lower_bounds),
             Lookup::Miss(ticket) => {
-                let forgotten = self.forgotten(key);
-                self.doing.push(Doing::Read { key, ticket, floor, record: None, forgotten });
+                let deletions = self.deletions(key);
+                self.operations.push(Operation::Read { key, ticket, lower_bounds, record: None, deletions });
             }
         }
     }
 
-    fn forgotten(&self, key: usize) -> u64 {
-        self.model.forgotten.get(&key).copied().unwrap_or_default()
+    fn deletions(&self, key: usize) -> u64 {
+        self.model.deletions.get(&key).copied().unwrap_or_default()
     }
 
     /// Begins deleting all rows of the key, unless a row is in flight.
-    fn start_forget(&mut self, key: usize) {
-        if self.cache.begin_alone(hash(key)) {
+    fn start_delete(&mut self, key: usize) {
+        if self.cache.begin_exclusive(hash(key)) {
             let record = self.model.written.get(&key).cloned().unwrap_or_default();
-            self.doing.push(Doing::Forget { key, record, engine_done: false });
+            self.operations.push(Operation::Delete { key, record, engine_done: false });
         } else {
-            let is_quiet = self.doing.iter().all(|doing| matches!(doing, Doing::Read { .. }));
-            assert!(!is_quiet, "the deletion was rejected although no write is in flight");
+            let is_idle = self.operations.iter().all(|operation| matches!(operation, Operation::Read { .. }));
+            assert!(!is_idle, "the deletion was rejected although no write is in flight");
         }
     }
 
     fn start_sweep(&mut self, key: usize) {
-        if self.cache.begin_alone(hash(key)) {
-            self.doing.push(Doing::Sweep { key });
+        if self.cache.begin_exclusive(hash(key)) {
+            self.operations.push(Operation::Sweep { key });
         }
     }
 
     /// Readers are no longer required to see the rows that `record` covers.
-    fn lower_floors(&mut self, at: usize, record: &Record) {
-        for known in [&mut self.model.finished, &mut self.shown] {
-            let lower = minus(known.entry(at).or_default(), record);
-            known.insert(at, lower);
+    fn relax_lower_bounds(&mut self, at: usize, record: &Record) {
+        for records in [&mut self.model.finished, &mut self.returned] {
+            let lower = minus(records.entry(at).or_default(), record);
+            records.insert(at, lower);
         }
-        for doing in &mut self.doing {
-            if let Doing::Read { key, floor, .. } = doing
+        for operation in &mut self.operations {
+            if let Operation::Read { key, lower_bounds, .. } = operation
                 && *key == at
             {
-                floor.iter_mut().for_each(|floor| *floor = minus(floor, record));
+                lower_bounds.iter_mut().for_each(|lower_bounds| *lower_bounds = minus(lower_bounds, record));
             }
         }
     }
 
     /// Checks a `record` returned to a client. It must contain only written rows, and every row that had
     /// finished or had been returned to a client when the read began.
-    fn show(&mut self, key: usize, record: &Record, floor: &[Record; 2]) {
+    fn check_read(&mut self, key: usize, record: &Record, lower_bounds: &[Record; 2]) {
         let written = self.model.written.entry(key).or_default().clone();
-        let written = written.merge(self.model.leaving.entry(key).or_default());
+        let written = written.merge(self.model.being_deleted.entry(key).or_default());
         assert!(covers(&written, record), "read {record:?} has rows that are not in {written:?}");
-        for older in floor {
+        for older in lower_bounds {
             assert!(covers(record, older), "stale read: {record:?} lacks rows of {older:?}");
         }
-        let shown = self.shown.entry(key).or_default();
-        *shown = shown.merge(record);
+        let returned = self.returned.entry(key).or_default();
+        *returned = returned.merge(record);
     }
 
     /// Advances one operation in progress by one step.
     fn step(&mut self, at: usize) {
-        if self.doing.is_empty() {
+        if self.operations.is_empty() {
             return;
         }
-        let at = at % self.doing.len();
-        let done = match self.doing.remove(at) {
-            Doing::Write { rows, begun, engine_done: false, .. } => {
+        let at = at % self.operations.len();
+        let done = match self.operations.remove(at) {
+            Operation::Write { rows, tickets, engine_done: false, .. } => {
                 for (key, row) in &rows {
-                    let merged = self.model.written.entry(*key).or_default().merge(&Record::of_row(row));
+                    let merged = self.model.written.entry(*key).or_default().merge(&Record::from_row(row));
                     self.model.written.insert(*key, merged);
                 }
-                Some(Doing::Write { rows, begun, engine_done: true, finished: 0 })
+                Some(Operation::Write { rows, tickets, engine_done: true, finished: 0 })
             }
-            Doing::Write { rows, begun, finished, .. } => {
+            Operation::Write { rows, tickets, finished, .. } => {
                 let (key, row) = rows[finished];
-                self.cache.finish(hash(key), begun[finished], &row, &Counted::default(), &mut self.scratch);
-                let record = Record::of_row(&row);
+                self.cache.finish(
+                    hash(key),
+                    tickets[finished],
+                    &row,
+                    &Visibility::default(),
+                    &mut self.scratch,
+                );
+                let record = Record::from_row(&row);
                 // A row that was deleted before it finished need not be visible.
                 if covers(self.model.written.entry(key).or_default(), &record) {
                     let merged = self.model.finished.entry(key).or_default().merge(&record);
                     self.model.finished.insert(key, merged);
                 }
-                (finished + 1 < rows.len()).then_some(Doing::Write {
+                (finished + 1 < rows.len()).then_some(Operation::Write {
                     rows,
-                    begun,
+                    tickets,
                     engine_done: true,
                     finished: finished + 1,
                 })
             }
-            Doing::Read { key, ticket, floor, record: None, forgotten } => {
+            Operation::Read { key, ticket, lower_bounds, record: None, deletions } => {
                 let record = self.model.written.entry(key).or_default().clone();
-                Some(Doing::Read { key, ticket, floor, record: Some(record), forgotten })
+                Some(Operation::Read { key, ticket, lower_bounds, record: Some(record), deletions })
             }
-            Doing::Read { key, ticket, floor, record: Some(record), forgotten } => {
-                let shown =
+            Operation::Read { key, ticket, lower_bounds, record: Some(record), deletions } => {
+                let returned =
                     self.cache.fill_hashed(KeyRef::new(0, KEYS[key]), hash(key), ticket, record.clone());
                 // A record read before the deletion may be returned once more, but must not be cached.
-                if forgotten == self.forgotten(key) || shown != record {
-                    self.show(key, &shown, &floor);
+                if deletions == self.deletions(key) || returned != record {
+                    self.check_read(key, &returned, &lower_bounds);
                 }
                 None
             }
-            Doing::Forget { key, record, engine_done: false } => {
+            Operation::Delete { key, record, engine_done: false } => {
                 let written = self.model.written.entry(key).or_default();
                 *written = minus(written, &record);
-                self.model.leaving.insert(key, record.clone());
-                self.lower_floors(key, &record);
-                Some(Doing::Forget { key, record, engine_done: true })
+                self.model.being_deleted.insert(key, record.clone());
+                self.relax_lower_bounds(key, &record);
+                Some(Operation::Delete { key, record, engine_done: true })
             }
-            Doing::Forget { key, record, .. } => {
+            Operation::Delete { key, record, .. } => {
                 self.cache.remove(hash(key), KeyRef::new(0, KEYS[key]));
-                self.model.leaving.remove(&key);
-                *self.model.forgotten.entry(key).or_default() += 1;
-                self.lower_floors(key, &record);
+                self.model.being_deleted.remove(&key);
+                *self.model.deletions.entry(key).or_default() += 1;
+                self.relax_lower_bounds(key, &record);
                 None
             }
-            Doing::Sweep { key } => {
+            Operation::Sweep { key } => {
                 self.cache.remove(hash(key), KeyRef::new(0, KEYS[key]));
                 None
             }
         };
-        self.doing.extend(done);
+        self.operations.extend(done);
     }
 }
 
@@ -265,26 +271,26 @@ fn any_row() -> impl Strategy<Value = (usize, Row<'static>)> {
 }
 
 #[derive(Clone, Debug)]
-enum Move {
+enum Action {
     Write(Vec<(usize, Row<'static>)>),
     Read(usize),
     Advance(usize),
-    Crowd(u64),
-    Forget(usize),
+    Evict(u64),
+    Delete(usize),
     Sweep(usize),
     /// The filter always contains all keys, so it can be declared complete or incomplete at any time.
-    Learnt(bool),
+    SetFilterComplete(bool),
 }
 
-fn any_move() -> impl Strategy<Value = Move> {
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        2 => prop::collection::vec(any_row(), 1..4).prop_map(Move::Write),
-        3 => (0..KEYS.len()).prop_map(Move::Read),
-        8 => any::<usize>().prop_map(Move::Advance),
-        1 => any::<u64>().prop_map(Move::Crowd),
-        1 => (0..KEYS.len()).prop_map(Move::Forget),
-        1 => (0..KEYS.len()).prop_map(Move::Sweep),
-        1 => any::<bool>().prop_map(Move::Learnt),
+        2 => prop::collection::vec(any_row(), 1..4).prop_map(Action::Write),
+        3 => (0..KEYS.len()).prop_map(Action::Read),
+        8 => any::<usize>().prop_map(Action::Advance),
+        1 => any::<u64>().prop_map(Action::Evict),
+        1 => (0..KEYS.len()).prop_map(Action::Delete),
+        1 => (0..KEYS.len()).prop_map(Action::Sweep),
+        1 => any::<bool>().prop_map(Action::SetFilterComplete),
     ]
 }
 
@@ -294,26 +300,26 @@ proptest! {
     /// Interleaves writes (new rows, and repairs with old ones), reads, evictions, deletions and sweeps step
     /// by step.
     #[test]
-    fn readers_never_see_stale_rows(knows in any::<bool>(), moves in prop::collection::vec(any_move(), 1..60)) {
+    fn readers_never_see_stale_rows(is_filter_complete in any::<bool>(), actions in prop::collection::vec(any_action(), 1..60)) {
         // The stripe fits about two entries.
         let mut world = World::new(STRIPES * 1_500);
-        world.cache.set_all_learnt(knows);
-        for step in moves {
+        world.cache.set_filter_complete(is_filter_complete);
+        for step in actions {
             match step {
-                Move::Write(rows) => world.start_write(rows),
-                Move::Read(key) => world.start_read(key),
-                Move::Advance(at) => world.step(at),
-                Move::Forget(key) => world.start_forget(key),
-                Move::Sweep(key) => world.start_sweep(key),
-                Move::Learnt(are_all) => world.cache.set_all_learnt(are_all),
-                Move::Crowd(seed) => {
+                Action::Write(rows) => world.start_write(rows),
+                Action::Read(key) => world.start_read(key),
+                Action::Advance(at) => world.step(at),
+                Action::Delete(key) => world.start_delete(key),
+                Action::Sweep(key) => world.start_sweep(key),
+                Action::SetFilterComplete(is_complete) => world.cache.set_filter_complete(is_complete),
+                Action::Evict(seed) => {
                     // Other keys of the stripe cause evictions.
                     let key = seed.to_be_bytes();
                     let key = KeyRef::new(1, &key);
                     let hash = hash(0).wrapping_add((seed | 1) << 48);
                     if let Lookup::Miss(ticket) = world.cache.get_hashed(key, hash) {
                         let value = [0; 80];
-                        let record = Record::of_register(Version::ZERO, None, Some(&value));
+                        let record = Record::from_register(Version::ZERO, None, Some(&value));
                         world.cache.fill_hashed(key, hash, ticket, record);
                     }
                 }
@@ -323,7 +329,7 @@ proptest! {
 }
 
 #[test]
-fn write_above_the_mark_enters_and_one_below_does_not() {
+fn only_a_write_above_the_high_water_mark_creates_an_entry() {
     let mut world = World::new(1 << 20);
     let is_cached = |world: &World, key: usize| {
         matches!(world.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)), Lookup::Hit(_))
@@ -341,13 +347,13 @@ fn write_above_the_mark_enters_and_one_below_does_not() {
 }
 
 #[test]
-fn first_row_of_a_key_enters_if_nothing_came_between() {
+fn the_first_row_of_a_key_is_cached_unless_another_write_overlaps_it() {
     let counter = |key: usize, hlc| row(key, Cell::Counter { actor: 1 }, hlc, 0);
     let is_cached = |world: &World, key: usize| {
         matches!(world.cache.get_hashed(KeyRef::new(0, KEYS[key]), hash(key)), Lookup::Hit(_))
     };
     let mut world = World::new(1 << 20);
-    world.cache.set_all_learnt(true);
+    world.cache.set_filter_complete(true);
     world.start_write(vec![(0, counter(0, 9))]);
     world.step(0);
     world.step(0);
@@ -355,7 +361,7 @@ fn first_row_of_a_key_enters_if_nothing_came_between() {
     // Another row of the group is in flight when this one begins, or begins before this one finishes.
     world.start_write(vec![(1, counter(1, 9))]);
     world.start_write(vec![(2, counter(2, 9))]);
-    while !world.doing.is_empty() {
+    while !world.operations.is_empty() {
         world.step(0);
     }
     assert!(!is_cached(&world, 1) && !is_cached(&world, 2));
@@ -367,7 +373,7 @@ fn first_row_of_a_key_enters_if_nothing_came_between() {
 }
 
 #[test]
-fn cache_stays_within_its_bytes() {
+fn the_cache_stays_within_its_memory_budget() {
     let cache = RowCache::new(STRIPES * 8 * 1_024, Version::ZERO);
     let mut scratch = Vec::new();
     for number in 0..100_000u64 {
@@ -380,8 +386,8 @@ fn cache_stays_within_its_bytes() {
             expiry: None,
             body: Body::Value(&value),
         };
-        let begun = cache.begin(row.key.hash64(), true);
-        cache.finish(row.key.hash64(), begun, &row, &Counted::default(), &mut scratch);
+        let tickets = cache.begin(row.key.hash64(), true);
+        cache.finish(row.key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
     }
     let [.., entries, bytes] = cache.counts();
     assert!(bytes <= (STRIPES * 8 * 1_024) as u64, "{bytes}");
@@ -390,7 +396,7 @@ fn cache_stays_within_its_bytes() {
 }
 
 #[test]
-fn entry_that_outgrows_its_share_leaves() {
+fn an_entry_that_exceeds_the_size_limit_is_evicted() {
     let cache = RowCache::new(STRIPES * 4_096, Version::ZERO);
     let key = KeyRef::new(0, b"k");
     let mut scratch = Vec::new();
@@ -398,10 +404,10 @@ fn entry_that_outgrows_its_share_leaves() {
         let value = vec![b'x'; length];
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(&value) };
-        let begun = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), begun, &row, &Counted::default(), &mut scratch);
+        let tickets = cache.begin(key.hash64(), false);
+        cache.finish(key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
         match cache.get(key) {
-            Lookup::Hit(record) => assert!(cached && record == Record::of_row(&row)),
+            Lookup::Hit(record) => assert!(cached && record == Record::from_row(&row)),
             Lookup::Miss(_) | Lookup::Absent => assert!(!cached, "version {hlc}"),
         }
     }
@@ -416,8 +422,8 @@ fn reader_keeps_its_record_while_the_entry_changes() {
     for hlc in 1..4 {
         let version = Version { hlc: Hlc(hlc), node: 1 };
         let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"same length") };
-        let begun = cache.begin(key.hash64(), false);
-        cache.finish(key.hash64(), begun, &row, &Counted::default(), &mut scratch);
+        let tickets = cache.begin(key.hash64(), false);
+        cache.finish(key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
         let Lookup::Hit(record) = cache.get(key) else { panic!("not cached") };
         seen.push(record);
     }
@@ -426,23 +432,23 @@ fn reader_keeps_its_record_while_the_entry_changes() {
 }
 
 #[test]
-fn touching_waits_for_nobody_and_changes_nothing() {
+fn prefetching_never_blocks_and_changes_nothing() {
     let cache = RowCache::new(1 << 20, Version::ZERO);
     let (mut scratch, key) = (Vec::new(), KeyRef::new(0, b"k"));
     let version = Version { hlc: Hlc(1), node: 1 };
     let row = Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") };
-    let begun = cache.begin(key.hash64(), false);
-    cache.finish(key.hash64(), begun, &row, &Counted::default(), &mut scratch);
+    let tickets = cache.begin(key.hash64(), false);
+    cache.finish(key.hash64(), tickets, &row, &Visibility::default(), &mut scratch);
     let before = cache.counts();
     // Prefetch a repeated key and a key whose stripe is locked, with more hashes than one call handles.
     let other = (0..)
         .map(|number| number << 40)
-        .find(|hash| GroupAt::of(*hash).stripe != GroupAt::of(key.hash64()).stripe);
+        .find(|hash| GroupLocation::of(*hash).stripe != GroupLocation::of(key.hash64()).stripe);
     let other = other.unwrap();
-    let held = cache.stripes[GroupAt::of(other).stripe].lock();
-    cache.touch([key.hash64(), other].into_iter().cycle().take(3 * TOUCHED_MAX));
-    cache.touch(std::iter::empty());
-    drop(held);
+    let guard = cache.stripes[GroupLocation::of(other).stripe].lock();
+    cache.prefetch([key.hash64(), other].into_iter().cycle().take(3 * PREFETCH_KEYS_MAX));
+    cache.prefetch(std::iter::empty());
+    drop(guard);
     assert_eq!(cache.counts(), before);
     assert!(matches!(cache.get(key), Lookup::Hit(_)), "the stripe lock was released");
 }

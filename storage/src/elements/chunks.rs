@@ -9,7 +9,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use super::{Elements, Kind, Place};
+use super::{ElementId, ElementKind, Elements};
 use crate::hyperloglog::HyperLogLog;
 use crate::version::Version;
 
@@ -19,24 +19,24 @@ pub const CHUNK_BYTES: usize = 4 << 10;
 /// Maximum number of chunks in a string: 4 GiB, more than any message can carry.
 const CHUNKS_MAX: u128 = 1 << 20;
 
-impl Place {
+impl ElementId {
     /// Marks the register's value as obsolete: either all of it was copied into chunks, or it expired along
     /// with the counters based on it.
-    pub const REWRITTEN: Place = Place { kind: Kind::Chunk, at: u128::MAX };
+    pub const REWRITTEN: ElementId = ElementId { kind: ElementKind::Chunk, raw: u128::MAX };
 
     /// Whether the element belongs to a string (a chunk or a HyperLogLog sketch) instead of a collection.
-    pub(crate) fn is_of_string(self) -> bool {
-        matches!(self.kind, Kind::Chunk | Kind::Sketch)
+    pub(crate) fn is_string_element(self) -> bool {
+        matches!(self.kind, ElementKind::Chunk | ElementKind::Sketch)
     }
 
     /// Whether this is a chunk beyond the maximum string length. A reader would allocate all bytes before it.
-    pub(super) fn is_beyond_strings(self) -> bool {
-        self.kind == Kind::Chunk && self.at >= CHUNKS_MAX && self != Place::REWRITTEN
+    pub(super) fn exceeds_string_limit(self) -> bool {
+        self.kind == ElementKind::Chunk && self.raw >= CHUNKS_MAX && self != ElementId::REWRITTEN
     }
 
     /// The ID of the chunk that begins at byte `index` × [`CHUNK_BYTES`] of its string.
-    pub fn chunk(index: usize) -> Place {
-        Place { kind: Kind::Chunk, at: index as u128 }
+    pub fn chunk(index: usize) -> ElementId {
+        ElementId { kind: ElementKind::Chunk, raw: index as u128 }
     }
 }
 
@@ -48,53 +48,53 @@ impl Elements {
 
     /// The version at which the register's value became obsolete.
     pub(crate) fn rewritten_at(&self) -> Option<Version> {
-        self.get(Place::REWRITTEN).map(|mark| mark.version)
+        self.get(ElementId::REWRITTEN).map(|mark| mark.version)
     }
 
     fn has_chunks(&self) -> bool {
-        self.len(Kind::Chunk) > usize::from(self.is_rewritten())
+        self.len(ElementKind::Chunk) > usize::from(self.is_rewritten())
     }
 
     /// Whether the elements form a string, or part of one.
     pub fn has_string(&self) -> bool {
         self.has_chunks()
-            || [Kind::Chunk, Kind::Sketch].into_iter().any(|kind| self.has_others(kind))
-            || self.len(Kind::Sketch) > 0
+            || [ElementKind::Chunk, ElementKind::Sketch].into_iter().any(|kind| self.has_omitted(kind))
+            || self.len(ElementKind::Sketch) > 0
     }
 
     /// The string that the elements form together with the register's `value`, if any.
     pub(crate) fn string(&self, value: Option<&[u8]>) -> Option<Vec<u8>> {
         let value = value.filter(|_| !self.is_rewritten());
         if self.has_chunks() {
-            return Some(Text::of(value.unwrap_or_default(), self).get(0..usize::MAX).into_owned());
+            return Some(ChunkedString::new(value.unwrap_or_default(), self).get(0..usize::MAX).into_owned());
         }
-        HyperLogLog::shown(value, self)
+        HyperLogLog::merged_string(value, self)
     }
 }
 
 /// A string that may be stored partly in chunks.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Text<'a> {
+pub struct ChunkedString<'a> {
     value: &'a [u8],
     chunks: Option<&'a Elements>,
     length: usize,
 }
 
-impl<'a> From<&'a [u8]> for Text<'a> {
-    fn from(value: &'a [u8]) -> Text<'a> {
-        Text { value, chunks: None, length: value.len() }
+impl<'a> From<&'a [u8]> for ChunkedString<'a> {
+    fn from(value: &'a [u8]) -> ChunkedString<'a> {
+        ChunkedString { value, chunks: None, length: value.len() }
     }
 }
 
-impl<'a> Text<'a> {
+impl<'a> ChunkedString<'a> {
     /// The register's `value`, overlaid with the chunks in `elements`.
-    pub(crate) fn of(value: &'a [u8], elements: &'a Elements) -> Text<'a> {
+    pub(crate) fn new(value: &'a [u8], elements: &'a Elements) -> ChunkedString<'a> {
         let value = if elements.is_rewritten() { &[] } else { value };
-        let behind = elements.rank_of(Place::REWRITTEN);
-        let last = behind.checked_sub(1).and_then(|rank| elements.nth(Kind::Chunk, rank));
-        let Some(last) = last else { return Text::from(value) };
-        let end = start_of(last.place) + last.value().len();
-        Text { value, chunks: Some(elements), length: end.max(value.len()) }
+        let chunk_count = elements.rank_of(ElementId::REWRITTEN);
+        let last = chunk_count.checked_sub(1).and_then(|rank| elements.nth(ElementKind::Chunk, rank));
+        let Some(last) = last else { return ChunkedString::from(value) };
+        let end = start_of(last.id) + last.value().len();
+        ChunkedString { value, chunks: Some(elements), length: end.max(value.len()) }
     }
 
     /// Length in bytes.
@@ -119,24 +119,24 @@ impl<'a> Text<'a> {
             return Cow::Borrowed(self.value.get(start..end).unwrap_or_default());
         };
         let mut bytes = vec![0; end.saturating_sub(start)];
-        put(&mut bytes, start, 0, self.value);
-        let first = elements.rank_of(Place::chunk(start / CHUNK_BYTES));
+        copy_overlap(&mut bytes, start, 0, self.value);
+        let first = elements.rank_of(ElementId::chunk(start / CHUNK_BYTES));
         let chunks = elements
-            .iter(Kind::Chunk, first)
-            .take_while(|chunk| chunk.place < Place::chunk(end.div_ceil(CHUNK_BYTES)));
-        chunks.for_each(|chunk| put(&mut bytes, start, start_of(chunk.place), chunk.value()));
+            .iter(ElementKind::Chunk, first)
+            .take_while(|chunk| chunk.id < ElementId::chunk(end.div_ceil(CHUNK_BYTES)));
+        chunks.for_each(|chunk| copy_overlap(&mut bytes, start, start_of(chunk.id), chunk.value()));
         Cow::Owned(bytes)
     }
 }
 
 /// The byte offset of the chunk at `id` in its string.
-fn start_of(place: Place) -> usize {
-    usize::try_from(place.at).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
+fn start_of(id: ElementId) -> usize {
+    usize::try_from(id.raw).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
 }
 
 /// Copies the overlapping part of `new`, which begins at string offset `from`, into `bytes`, which begins at
 /// offset `start`.
-fn put(bytes: &mut [u8], start: usize, from: usize, new: &[u8]) {
+fn copy_overlap(bytes: &mut [u8], start: usize, from: usize, new: &[u8]) {
     let to = bytes.get_mut(from.saturating_sub(start)..).unwrap_or_default();
     let new = new.get(start.saturating_sub(from)..).unwrap_or_default();
     to.iter_mut().zip(new).for_each(|(to, byte)| *to = *byte);

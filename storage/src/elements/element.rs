@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::Place;
+use super::ElementId;
 use super::content::Content;
 use super::sequence::{Item, Key};
 use crate::varint;
@@ -11,7 +11,7 @@ use crate::version::Version;
 /// A live element.
 #[derive(Clone, Debug)]
 pub struct Element {
-    pub place: Place,
+    pub id: ElementId,
     pub version: Version,
     /// Encoded as in rows: the length of the name (varint), the name, the value.
     pub(super) content: Content,
@@ -19,29 +19,29 @@ pub struct Element {
 
 impl Element {
     /// Creates the element called `name`. `value` has the format of [`Element::value`].
-    pub fn new(place: Place, version: Version, name: &[u8], value: &[u8]) -> Element {
+    pub fn new(id: ElementId, version: Version, name: &[u8], value: &[u8]) -> Element {
         let mut content = Vec::with_capacity(name.len() + value.len() + 5);
         varint::put(&mut content, name.len() as u64);
         content.extend_from_slice(name);
         content.extend_from_slice(value);
-        Element { place, version, content: Content::from(&content[..]) }
+        Element { id, version, content: Content::from(&content[..]) }
     }
 
     /// Decodes an element from a row; `None` if `content` is malformed.
-    pub(super) fn of_row(place: Place, version: Version, content: &[u8]) -> Option<Element> {
-        parts(content)?;
-        Some(Element { place, version, content: Content::from(content) })
+    pub(super) fn from_row(id: ElementId, version: Version, content: &[u8]) -> Option<Element> {
+        split_content(content)?;
+        Some(Element { id, version, content: Content::from(content) })
     }
 
     /// The field or member name; empty in lists.
     pub fn name(&self) -> &[u8] {
-        parts(&self.content).map_or(&[], |(name, _)| name)
+        split_content(&self.content).map_or(&[], |(name, _)| name)
     }
 
     /// The value of a hash field or list element, or the [encoded](score_key) score of a sorted set member.
     /// Empty in sets.
     pub fn value(&self) -> &[u8] {
-        parts(&self.content).map_or(&[], |(_, value)| value)
+        split_content(&self.content).map_or(&[], |(_, value)| value)
     }
 
     /// The score of a member of a sorted set.
@@ -50,31 +50,31 @@ impl Element {
     }
 }
 
-impl Key for Place {
-    fn spread(&self) -> u64 {
+impl Key for ElementId {
+    fn interpolation_key(&self) -> u64 {
         self.halves().0
     }
 }
 
 impl Item for Element {
-    type Key = Place;
+    type Key = ElementId;
 
-    fn key(&self) -> &Place {
-        &self.place
+    fn key(&self) -> &ElementId {
+        &self.id
     }
 }
 
 /// A tombstone.
-impl Item for (Place, Version) {
-    type Key = Place;
+impl Item for (ElementId, Version) {
+    type Key = ElementId;
 
-    fn key(&self) -> &Place {
+    fn key(&self) -> &ElementId {
         &self.0
     }
 }
 
 /// Splits an element's content into name and value.
-pub(super) fn parts(content: &[u8]) -> Option<(&[u8], &[u8])> {
+pub(super) fn split_content(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (name_bytes, rest) = varint::take(content)?;
     rest.split_at_checked(usize::try_from(name_bytes).ok()?)
 }
@@ -103,7 +103,7 @@ impl Item for Scored {
 }
 
 impl Key for Scored {
-    fn spread(&self) -> u64 {
+    fn interpolation_key(&self) -> u64 {
         // The score is at the end, so the name need not be parsed.
         self.0.content.last_chunk().map_or(0, |score| u64::from_be_bytes(*score))
     }
@@ -112,7 +112,9 @@ impl Key for Scored {
 impl Ord for Scored {
     fn cmp(&self, other: &Scored) -> Ordering {
         // The score encoding preserves order.
-        self.spread().cmp(&other.spread()).then_with(|| self.0.name().cmp(other.0.name()))
+        self.interpolation_key()
+            .cmp(&other.interpolation_key())
+            .then_with(|| self.0.name().cmp(other.0.name()))
     }
 }
 

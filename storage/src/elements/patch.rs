@@ -4,13 +4,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::floors::is_floor;
-use super::{Clearing, Elements, Kind, Place};
+use super::watermarks::is_valid_watermark;
+use super::{ElementId, ElementKind, Elements, StreamTrim};
 use crate::varint;
 use crate::version::{Hlc, UnixMillis, Version};
 
 /// Not an element: a directive that sets the version of the entries that follow it.
-const OLDER: Place = Place { kind: Kind::Head, at: u128::MAX };
+const VERSION_DIRECTIVE: ElementId = ElementId { kind: ElementKind::Metadata, raw: u128::MAX };
 
 /// A list of element rows. Most have the version of the row that carries the patch. Encoding:
 ///
@@ -19,7 +19,7 @@ const OLDER: Place = Place { kind: Kind::Head, at: u128::MAX };
 /// ```
 /// An element's content is the length of the name (varint), the name, and the value. For an expiry, it is the
 /// Unix time in milliseconds. For a trim watermark, it is the watermark's position (u64 BE; for streams, see
-/// [`Clearing::content`]). At [`OLDER`], it is the version of all following entries (hlc u64 BE, node u64
+/// [`StreamTrim::content`]). At [`VERSION_DIRECTIVE`], it is the version of all following entries (hlc u64 BE, node u64
 /// BE).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);
@@ -27,7 +27,7 @@ pub struct Patch(Vec<u8>);
 /// One entry of a [`Patch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PatchedElement<'a> {
-    pub place: Place,
+    pub id: ElementId,
     pub version: Version,
     /// `None` for a tombstone.
     pub content: Option<&'a [u8]>,
@@ -35,15 +35,15 @@ pub struct PatchedElement<'a> {
 
 impl Patch {
     /// A patch with all rows of `elements`. The row that carries it must have their newest version.
-    pub(crate) fn of(elements: &Elements) -> Patch {
+    pub(crate) fn from_elements(elements: &Elements) -> Patch {
         let (mut patch, mut last) = (Patch(Vec::with_capacity(elements.bytes())), elements.newest());
         let mut rows: Vec<_> = elements.rows().collect();
         rows.sort_by_key(|(_, version, _)| Reverse(*version));
-        for (place, version, content) in rows {
+        for (id, version, content) in rows {
             if std::mem::replace(&mut last, version) != version {
-                patch.older(version);
+                patch.set_version(version);
             }
-            patch.place(place);
+            patch.put_id(id);
             varint::put(&mut patch.0, content.map_or(0, |content| content.len() as u64 + 1));
             patch.0.extend_from_slice(content.unwrap_or_default());
         }
@@ -56,14 +56,14 @@ impl Patch {
     }
 
     /// The element IDs that the patch affects.
-    pub fn places(&self) -> BTreeSet<Place> {
-        Patch::read(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.place).collect()
+    pub fn ids(&self) -> BTreeSet<ElementId> {
+        Patch::read(&self.0, Version::ZERO).unwrap_or_default().iter().map(|element| element.id).collect()
     }
 
     /// Sets the element at `id`.
-    pub fn put(&mut self, place: Place, name: &[u8], value: &[u8]) {
-        self.0.reserve(2 * size_of::<Place>() + name.len() + value.len());
-        self.place(place);
+    pub fn put(&mut self, id: ElementId, name: &[u8], value: &[u8]) {
+        self.0.reserve(2 * size_of::<ElementId>() + name.len() + value.len());
+        self.put_id(id);
         let name_bytes = name.len() as u64;
         varint::put(&mut self.0, (varint::length(name_bytes) + name.len() + value.len() + 1) as u64);
         varint::put(&mut self.0, name_bytes);
@@ -73,43 +73,43 @@ impl Patch {
 
     /// Sets the collection's expiry; `None` removes it.
     pub fn expire(&mut self, at: Option<UnixMillis>) {
-        self.place(Place::DEADLINE);
+        self.put_id(ElementId::EXPIRY);
         varint::put(&mut self.0, if at.is_some() { 9 } else { 0 });
         self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
     }
 
-    /// Raises a list's trim watermark, deleting the elements pushed up to `up_to`. See
-    /// [`Elements::floor_above`](super::Elements::list_watermark_after_pop).
-    pub fn raise_floor(&mut self, floor: Place, reach: u64) {
-        self.place(floor);
+    /// Raises a list's trim watermark, deleting the elements pushed up to `added_up_to`. See
+    /// [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
+    pub fn trim_list(&mut self, watermark_id: ElementId, up_to: u64) {
+        self.put_id(watermark_id);
         varint::put(&mut self.0, 9);
-        self.0.extend_from_slice(&reach.to_be_bytes());
+        self.0.extend_from_slice(&up_to.to_be_bytes());
     }
 
     /// Raises a stream's trim watermark, deleting the elements that `trim` covers.
-    pub fn clear(&mut self, clearing: &Clearing) {
-        self.place(clearing.floor);
-        let content = clearing.content();
+    pub fn trim_stream(&mut self, trim: &StreamTrim) {
+        self.put_id(trim.watermark_id);
+        let content = trim.content();
         varint::put(&mut self.0, content.len() as u64 + 1);
         self.0.extend_from_slice(&content);
     }
 
     /// Gives the entries added from now on `version`, which is older than the version of the carrying row.
-    pub fn older(&mut self, version: Version) {
-        self.place(OLDER);
+    pub fn set_version(&mut self, version: Version) {
+        self.put_id(VERSION_DIRECTIVE);
         varint::put(&mut self.0, 17);
         self.0.extend_from_slice(&version.hlc.0.to_be_bytes());
         self.0.extend_from_slice(&version.node.to_be_bytes());
     }
 
     /// Deletes the element at `id`.
-    pub fn delete(&mut self, place: Place) {
-        self.place(place);
+    pub fn delete(&mut self, id: ElementId) {
+        self.put_id(id);
         self.0.push(0);
     }
 
-    fn place(&mut self, place: Place) {
-        place.put(&mut self.0);
+    fn put_id(&mut self, id: ElementId) {
+        id.put(&mut self.0);
     }
 
     /// The encoded form.
@@ -123,15 +123,15 @@ impl Patch {
         while !rest.is_empty() {
             let (&kind, after) = rest.split_first()?;
             let (at, after) = after.split_first_chunk::<16>()?;
-            let place = Place { kind: Kind::of_code(kind)?, at: u128::from_be_bytes(*at) };
-            let (content, after) = take_content(place, after)?;
+            let id = ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*at) };
+            let (content, after) = take_content(id, after)?;
             rest = after;
-            if place == OLDER {
+            if id == VERSION_DIRECTIVE {
                 let (hlc, node) = content?.split_first_chunk()?;
                 let node = u64::from_be_bytes(node.try_into().ok()?);
                 version = version.min(Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node });
             } else {
-                elements.push(PatchedElement { place, version, content });
+                elements.push(PatchedElement { id, version, content });
             }
         }
         Some(elements)
@@ -140,16 +140,18 @@ impl Patch {
 
 /// Parses the content of `id`, which is prefixed by its length + 1, or by 0 for a tombstone. Returns the
 /// content and the remaining bytes, or `None` if the content is malformed.
-pub(crate) fn take_content(place: Place, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+pub(crate) fn take_content(id: ElementId, bytes: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, after) = varint::take(bytes)?;
     let length = usize::try_from(length).ok()?;
     let (content, after) = after.split_at_checked(length.saturating_sub(1))?;
-    let is_head = || if place == OLDER { content.len() == 16 } else { is_floor(place, content) };
-    let is_well = length == 0 || place.kind == Kind::Head && is_head() || is_content(content);
-    (is_well && !place.is_beyond_strings()).then_some(((length > 0).then_some(content), after))
+    let is_valid_metadata =
+        || if id == VERSION_DIRECTIVE { content.len() == 16 } else { is_valid_watermark(id, content) };
+    let is_valid =
+        length == 0 || id.kind == ElementKind::Metadata && is_valid_metadata() || is_valid_content(content);
+    (is_valid && !id.exceeds_string_limit()).then_some(((length > 0).then_some(content), after))
 }
 
 /// Whether `content` starts with a name length followed by at least that many bytes.
-fn is_content(content: &[u8]) -> bool {
+fn is_valid_content(content: &[u8]) -> bool {
     varint::take(content).is_some_and(|(name, rest)| rest.len() as u64 >= name)
 }

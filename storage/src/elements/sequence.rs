@@ -26,7 +26,7 @@ pub(crate) trait Item: Clone {
 pub(crate) trait Key: Ord + Clone + Debug {
     /// An order-preserving projection to an integer. The more uniformly it is distributed, the fewer probes a
     /// search needs.
-    fn spread(&self) -> u64;
+    fn interpolation_key(&self) -> u64;
 }
 
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ struct Child<T: Item> {
 /// never read.
 struct Search<'k, T: Item> {
     key: &'k T::Key,
-    spread: u64,
+    interpolation_key: u64,
     /// Bounds on the `interpolation_key` of the current node's keys.
     from: u64,
     to: u64,
@@ -64,13 +64,14 @@ struct Search<'k, T: Item> {
 
 impl<'k, T: Item> Search<'k, T> {
     fn new(key: &'k T::Key) -> Search<'k, T> {
-        Search { key, spread: key.spread(), from: 0, to: u64::MAX }
+        Search { key, interpolation_key: key.interpolation_key(), from: 0, to: u64::MAX }
     }
 
     /// The partition point: the first index below `len` for which `is_before` is false. It must hold for a
     /// prefix only.
-    fn place(&self, len: usize, is_before: impl Fn(usize) -> bool) -> usize {
-        let (before, range) = (self.spread.saturating_sub(self.from), self.to.saturating_sub(self.from));
+    fn partition_point(&self, len: usize, is_before: impl Fn(usize) -> bool) -> usize {
+        let (before, range) =
+            (self.interpolation_key.saturating_sub(self.from), self.to.saturating_sub(self.from));
         // `len` fits in the dropped bits, so the product cannot overflow.
         let guess = (before >> DROPPED_BITS) * len as u64 / ((range >> DROPPED_BITS) + 1);
         let (mut low, mut high, mut step) = (0, len, 1);
@@ -90,20 +91,21 @@ impl<'k, T: Item> Search<'k, T> {
 
     /// The index of the leaf's first item that is not less than the key, and whether it equals the key.
     fn item(&self, items: &[T]) -> (usize, bool) {
-        let at = self.place(items.len(), |at| items.get(at).is_some_and(|item| item.key() < self.key));
+        let at =
+            self.partition_point(items.len(), |at| items.get(at).is_some_and(|item| item.key() < self.key));
         (at, items.get(at).is_some_and(|item| item.key() == self.key))
     }
 
     /// The index of the child that would contain the key. Narrows the search bounds to that child.
     fn child(&mut self, children: &[Child<T>]) -> usize {
         let is_before = |at| children.get(at).is_some_and(|child: &Child<T>| child.first <= *self.key);
-        let after = self.place(children.len(), is_before);
+        let after = self.partition_point(children.len(), is_before);
         let at = after.saturating_sub(1);
         if let Some(child) = children.get(at) {
-            self.from = child.first.spread();
+            self.from = child.first.interpolation_key();
         }
         if let Some(next) = children.get(after) {
-            self.to = next.first.spread();
+            self.to = next.first.interpolation_key();
         }
         at
     }
@@ -126,8 +128,8 @@ impl<T: Item> Sequence<T> {
         loop {
             match node {
                 Node::Leaf(items) => {
-                    let (at, is_there) = search.item(items);
-                    return items.get(at).filter(|_| is_there);
+                    let (at, found) = search.item(items);
+                    return items.get(at).filter(|_| found);
                 }
                 Node::Branch(children) => node = &children.get(search.child(children))?.node,
             }
@@ -141,14 +143,14 @@ impl<T: Item> Sequence<T> {
 
     /// Number of leading items whose key satisfies `is_before`, which must hold for a prefix only.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&T::Key) -> bool) -> usize {
-        let (Some(mut node), mut passed) = (self.root.as_deref(), 0) else { return 0 };
+        let (Some(mut node), mut skipped) = (self.root.as_deref(), 0) else { return 0 };
         loop {
             match node {
-                Node::Leaf(items) => return passed + items.partition_point(|item| is_before(item.key())),
+                Node::Leaf(items) => return skipped + items.partition_point(|item| is_before(item.key())),
                 Node::Branch(children) => {
                     let next = children.partition_point(|child| is_before(&child.first)).saturating_sub(1);
-                    passed += children.iter().take(next).map(|child| child.len).sum::<usize>();
-                    let Some(child) = children.get(next) else { return passed };
+                    skipped += children.iter().take(next).map(|child| child.len).sum::<usize>();
+                    let Some(child) = children.get(next) else { return skipped };
                     node = &child.node;
                 }
             }
@@ -157,15 +159,15 @@ impl<T: Item> Sequence<T> {
 
     /// The item at zero-based `rank`.
     pub(crate) fn nth(&self, rank: usize) -> Option<&T> {
-        let (mut node, mut left) = (self.root.as_deref()?, rank);
+        let (mut node, mut remaining) = (self.root.as_deref()?, rank);
         loop {
             match node {
-                Node::Leaf(items) => return items.get(left),
+                Node::Leaf(items) => return items.get(remaining),
                 Node::Branch(children) => {
                     let is_here = |child: &&Child<T>| {
-                        let is_passed = left >= child.len;
-                        left -= if is_passed { child.len } else { 0 };
-                        !is_passed
+                        let is_skipped = remaining >= child.len;
+                        remaining -= if is_skipped { child.len } else { 0 };
+                        !is_skipped
                     };
                     node = &children.iter().find(is_here)?.node;
                 }
@@ -175,23 +177,23 @@ impl<T: Item> Sequence<T> {
 
     /// Iterates over the items, starting at `rank`.
     pub(crate) fn iter_from(&self, rank: usize) -> Iter<'_, T> {
-        let (mut left, mut above) = (rank, Vec::new());
-        let Some(mut node) = self.root.as_deref() else { return Iter { leaf: [].iter(), above } };
+        let (mut remaining, mut ancestors) = (rank, Vec::new());
+        let Some(mut node) = self.root.as_deref() else { return Iter { leaf: [].iter(), ancestors } };
         loop {
             match node {
                 Node::Leaf(items) => {
-                    return Iter { leaf: items.get(left..).unwrap_or_default().iter(), above };
+                    return Iter { leaf: items.get(remaining..).unwrap_or_default().iter(), ancestors };
                 }
                 Node::Branch(children) => {
                     let mut rest = children.iter();
                     let child = loop {
                         match rest.next() {
-                            Some(child) if left >= child.len => left -= child.len,
+                            Some(child) if remaining >= child.len => remaining -= child.len,
                             Some(child) => break child,
-                            None => return Iter { leaf: [].iter(), above },
+                            None => return Iter { leaf: [].iter(), ancestors },
                         }
                     };
-                    above.push(rest);
+                    ancestors.push(rest);
                     node = &child.node;
                 }
             }
@@ -202,12 +204,12 @@ impl<T: Item> Sequence<T> {
     pub(crate) fn put(&mut self, item: T) -> Option<T> {
         let key = item.key().clone();
         let root = self.root.get_or_insert_with(|| Arc::new(Node::Leaf(Vec::new())));
-        let (former, right) = Arc::make_mut(root).put(item, Search::new(&key));
+        let (previous, right) = Arc::make_mut(root).put(item, Search::new(&key));
         if let Some(right) = right {
             let left = Child::of(Arc::clone(root));
             *root = Arc::new(Node::Branch(left.into_iter().chain([right]).collect()));
         }
-        former
+        previous
     }
 
     /// Removes the item with `key`. The key should exist; otherwise nodes are copied needlessly.
@@ -269,9 +271,9 @@ impl<T: Item> Node<T> {
     fn put(&mut self, item: T, mut search: Search<'_, T>) -> (Option<T>, Option<Child<T>>) {
         let right = match self {
             Node::Leaf(items) => {
-                let (at, is_there) = search.item(items);
-                if is_there && let Some(former) = items.get_mut(at) {
-                    return (Some(std::mem::replace(former, item)), None);
+                let (at, found) = search.item(items);
+                if found && let Some(previous) = items.get_mut(at) {
+                    return (Some(std::mem::replace(previous, item)), None);
                 }
                 if items.len() >= MERGED_MAX {
                     // Otherwise the capacity would double beyond the maximum node size.
@@ -286,9 +288,9 @@ impl<T: Item> Node<T> {
                 if *search.key < child.first {
                     child.first = search.key.clone();
                 }
-                let (former, split) = Arc::make_mut(&mut child.node).put(item, search);
-                child.len += usize::from(former.is_none());
-                let Some(split) = split else { return (former, None) };
+                let (previous, split) = Arc::make_mut(&mut child.node).put(item, search);
+                child.len += usize::from(previous.is_none());
+                let Some(split) = split else { return (previous, None) };
                 child.len -= split.len;
                 children.insert(at + 1, split);
                 (children.len() > NODE_MAX)
@@ -301,8 +303,8 @@ impl<T: Item> Node<T> {
     fn remove(&mut self, mut search: Search<'_, T>) -> Option<T> {
         match self {
             Node::Leaf(items) => {
-                let (at, is_there) = search.item(items);
-                is_there.then(|| items.remove(at))
+                let (at, found) = search.item(items);
+                found.then(|| items.remove(at))
             }
             Node::Branch(children) => {
                 let (key, at) = (search.key, search.child(children));
@@ -354,7 +356,7 @@ fn merge<T: Item>(children: &mut Vec<Child<T>>, at: usize) {
 pub(crate) struct Iter<'a, T: Item> {
     leaf: std::slice::Iter<'a, T>,
     /// The remaining children at each ancestor level.
-    above: Vec<std::slice::Iter<'a, Child<T>>>,
+    ancestors: Vec<std::slice::Iter<'a, Child<T>>>,
 }
 
 impl<'a, T: Item> Iterator for Iter<'a, T> {
@@ -365,13 +367,13 @@ impl<'a, T: Item> Iterator for Iter<'a, T> {
             if let Some(item) = self.leaf.next() {
                 return Some(item);
             }
-            let Some(child) = self.above.last_mut()?.next() else {
-                self.above.pop();
+            let Some(child) = self.ancestors.last_mut()?.next() else {
+                self.ancestors.pop();
                 continue;
             };
             match &*child.node {
                 Node::Leaf(items) => self.leaf = items.iter(),
-                Node::Branch(children) => self.above.push(children.iter()),
+                Node::Branch(children) => self.ancestors.push(children.iter()),
             }
         }
     }
@@ -395,7 +397,7 @@ mod tests {
 
     impl Key for usize {
         /// Deliberately skewed.
-        fn spread(&self) -> u64 {
+        fn interpolation_key(&self) -> u64 {
             (*self as u64).pow(3)
         }
     }
@@ -405,7 +407,7 @@ mod tests {
         Put(usize),
         Append,
         Remove(prop::sample::Index),
-        Keep,
+        Snapshot,
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -413,7 +415,7 @@ mod tests {
             4 => (0usize..9_000).prop_map(Step::Put),
             3 => Just(Step::Append),
             4 => any::<prop::sample::Index>().prop_map(Step::Remove),
-            1 => Just(Step::Keep),
+            1 => Just(Step::Snapshot),
         ];
         prop::collection::vec(step, 0..900)
     }
@@ -432,16 +434,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_map_and_copies_stay_what_they_were(start in 0usize..3_000, steps in steps(), looked_for: Vec<u16>) {
+        fn a_sequence_matches_an_ordered_map_and_clones_are_unaffected_by_updates(start in 0usize..3_000, steps in steps(), probes: Vec<u16>) {
             let mut model: BTreeMap<usize, usize> = (0..start).map(|number| (number * 3, 0)).collect();
             let mut sequence: Sequence<(usize, usize)> = model.iter().map(|(key, value)| (*key, *value)).collect();
-            let mut kept = Vec::new();
+            let mut snapshots = Vec::new();
             for (number, step) in steps.into_iter().enumerate() {
                 let last = model.last_key_value().map_or(0, |(key, _)| key + 1);
                 match step {
                     Step::Put(key) => {
-                        let former = model.insert(key, number);
-                        assert_eq!(sequence.put((key, number)), former.map(|former| (key, former)));
+                        let previous = model.insert(key, number);
+                        assert_eq!(sequence.put((key, number)), previous.map(|previous| (key, previous)));
                     }
                     Step::Append => {
                         model.insert(last, number);
@@ -452,15 +454,15 @@ mod tests {
                         assert_eq!(sequence.remove(&key), model.remove(&key).map(|value| (key, value)));
                     }
                     Step::Remove(_) => assert_eq!(sequence.remove(&0), None),
-                    Step::Keep => kept.push((sequence.clone(), model.clone())),
+                    Step::Snapshot => snapshots.push((sequence.clone(), model.clone())),
                 }
             }
-            for key in looked_for.into_iter().map(usize::from) {
+            for key in probes.into_iter().map(usize::from) {
                 let found = (sequence.get(&key).copied(), sequence.rank(&key));
                 assert_eq!(found, (model.get(&key).map(|value| (key, *value)), model.range(..key).count()));
             }
-            kept.push((sequence, model));
-            kept.iter().for_each(|(sequence, model)| check(sequence, model));
+            snapshots.push((sequence, model));
+            snapshots.iter().for_each(|(sequence, model)| check(sequence, model));
         }
     }
 }

@@ -9,8 +9,8 @@ use super::*;
 use crate::engine::memory::MemoryDisk;
 use crate::key::KeyRef;
 use crate::options::StoreOptions;
-use crate::purge::PurgeHorizon;
-use crate::record::{Record, View};
+use crate::purge::GcWatermark;
+use crate::record::{Record, ValueView};
 use crate::row::{Body, Cell, Row};
 use crate::scan::PREFIX_END;
 use crate::store::Store;
@@ -49,13 +49,13 @@ fn with_row(clock: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
     match step {
         Step::Patch(elements) => {
             for (name, value) in elements {
-                let kind = if *name < 5 { Kind::Hash } else { Kind::SortedSet };
-                let place = Place::named(kind, &[*name]);
+                let kind = if *name < 5 { ElementKind::Hash } else { ElementKind::SortedSet };
+                let id = ElementId::named(kind, &[*name]);
                 let score = score_key(f64::from(value.unwrap_or_default())).to_be_bytes();
                 match value {
-                    Some(value) if kind == Kind::Hash => patch.put(place, &[*name], &[*value]),
-                    Some(_) => patch.put(place, &[*name], &score),
-                    None => patch.delete(place),
+                    Some(value) if kind == ElementKind::Hash => patch.put(id, &[*name], &[*value]),
+                    Some(_) => patch.put(id, &[*name], &score),
+                    None => patch.delete(id),
                 }
             }
         }
@@ -74,7 +74,7 @@ fn with_row(clock: u64, step: &Step, work: impl FnOnce(&Row<'_>)) {
 fn record_of(steps: &[(u64, Step)]) -> Record {
     let mut record = Record::ABSENT;
     for (clock, step) in steps {
-        with_row(*clock, step, |row| record = record.merge(&Record::of_row(row)));
+        with_row(*clock, step, |row| record = record.merge(&Record::from_row(row)));
     }
     record
 }
@@ -93,8 +93,8 @@ fn store_of(steps: &[(u64, Step)], large_elements: usize) -> Store {
 }
 
 #[allow(clippy::type_complexity)]
-fn shown(record: &Record) -> (Option<View<'_>>, Vec<(Vec<u8>, Vec<u8>)>, u64, Option<UnixMillis>) {
-    let elements = record.elements().into_iter().flat_map(|elements| elements.living.iter_from(0));
+fn observe(record: &Record) -> (Option<ValueView<'_>>, Vec<(Vec<u8>, Vec<u8>)>, u64, Option<UnixMillis>) {
+    let elements = record.elements().into_iter().flat_map(|elements| elements.live.iter_from(0));
     let pairs = elements.map(|element| (element.name().to_vec(), element.value().to_vec())).collect();
     (record.view(UnixMillis(0)), pairs, record.digest(), record.expiry(UnixMillis(0)))
 }
@@ -102,49 +102,49 @@ fn shown(record: &Record) -> (Option<View<'_>>, Vec<(Vec<u8>, Vec<u8>)>, u64, Op
 proptest! {
     #[test]
     fn the_order_of_rows_does_not_matter(steps in steps(), order: Vec<prop::sample::Index>) {
-        let (sorted, mut mixed) = (record_of(&steps), steps.clone());
+        let (sorted, mut shuffled) = (record_of(&steps), steps.clone());
         for at in order {
-            let at = at.index(mixed.len() + 1);
-            mixed.rotate_left(at);
+            let at = at.index(shuffled.len() + 1);
+            shuffled.rotate_left(at);
             // A row may be delivered twice.
-            mixed.extend(steps.first().cloned());
+            shuffled.extend(steps.first().cloned());
         }
-        let mixed = record_of(&mixed);
-        assert_eq!(shown(&mixed), shown(&sorted));
+        let shuffled = record_of(&shuffled);
+        assert_eq!(observe(&shuffled), observe(&sorted));
         assert_eq!(Record::decode(sorted.encoded()).unwrap(), sorted);
         let mut patched = Record::ABSENT;
-        sorted.each_row(key(), |row| patched = patched.merge(&Record::of_row(row)));
+        sorted.each_row(key(), |row| patched = patched.merge(&Record::from_row(row)));
         assert_eq!(patched, sorted);
-        assert_eq!(shown(&mixed.merge(&sorted)), shown(&sorted));
-        assert!(sorted.rows(key()).all(|row| mixed.covers(&row)));
-        assert_eq!(sorted.rows_missing_in(&mixed, key()).count(), 0);
+        assert_eq!(observe(&shuffled.merge(&sorted)), observe(&sorted));
+        assert!(sorted.rows(key()).all(|row| shuffled.covers(&row)));
+        assert_eq!(sorted.rows_missing_in(&shuffled, key()).count(), 0);
     }
 
     #[test]
-    fn two_sides_agree_once_each_was_sent_what_is_unlike(steps in steps(), sides: [u16; 2]) {
+    fn replicas_converge_after_exchanging_the_differing_buckets(steps in steps(), sides: [u16; 2]) {
         let of_side = |side: u16| -> Vec<_> {
             steps.iter().enumerate().filter(|(at, _)| side >> at & 1 > 0).map(|(_, step)| step.clone()).collect()
         };
         let both = record_of(&of_side(sides[0] | sides[1]));
         let [one, other] = sides.map(|side| store_of(&of_side(side), 1));
-        let unlike = one.outline(key()).unwrap().unlike(&other.outline(key()).unwrap());
+        let diff = one.bucket_digests(key()).unwrap().diff(&other.bucket_digests(key()).unwrap());
         for (sender, receiver) in [(&one, &other), (&other, &one)] {
-            let mut next = Some(Place::FIRST);
+            let mut next = Some(ElementId::FIRST);
             while let Some(from) = next {
-                let page = sender.elements_page(key(), &unlike, from, 0).unwrap();
+                let page = sender.elements_page(key(), &diff, from, 0).unwrap();
                 page.record.rows(key()).for_each(|row| commit(receiver, &row));
                 next = page.next;
             }
         }
-        assert_eq!(shown(&one.read(key()).unwrap()), shown(&both));
-        assert_eq!(shown(&other.read(key()).unwrap()), shown(&both));
+        assert_eq!(observe(&one.read(key()).unwrap()), observe(&both));
+        assert_eq!(observe(&other.read(key()).unwrap()), observe(&both));
     }
 
     #[test]
-    fn a_key_counts_the_same_whether_it_is_taken_for_large_or_not(steps in steps(), flushed in 0u64..40) {
+    fn large_and_small_read_paths_report_the_same_key_state(steps in steps(), flushed in 0u64..40) {
         let [large, small] = [0, usize::MAX].map(|large_elements| {
             let store = store_of(&steps, large_elements);
-            store.set_horizons(&[version(flushed)]).unwrap();
+            store.set_flush_versions(&[version(flushed)]).unwrap();
             let states = store.key_states(PrefixRange::of_slot(key().slot()), 9).unwrap().states;
             let live = store.live_keys(0, 0, PREFIX_END, 9, 999, UnixMillis(0)).unwrap().keys;
             let states = Vec::from_iter(states.iter().map(|state| (state.digest, state.newest, state.is_live)));
@@ -154,22 +154,22 @@ proptest! {
     }
 
     #[test]
-    fn purging_brings_no_element_back_and_leaves_no_old_tombstone(steps in steps(), clock in 1u64..70, large in 0usize..9) {
+    fn tombstone_gc_resurrects_no_element_and_leaves_no_old_tombstone(steps in steps(), clock in 1u64..70, large in 0usize..9) {
         let (store, clock) = (store_of(&steps, large), Hlc(clock));
-        let horizon = PurgeHorizon { hidden: clock, counted: clock, purged: clock };
-        store.raise_purge_horizons(&[(key().slot(), horizon)]).unwrap();
+        let watermark = GcWatermark { hidden: clock, counted: clock, purged: clock };
+        store.raise_gc_watermarks(&[(key().slot(), watermark)]).unwrap();
         store.purge(key().slot(), None, 9).unwrap();
-        let left = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;
-        assert_eq!(shown(&left).1, shown(&record_of(&steps)).1);
-        assert!(!left.elements().is_some_and(|elements| elements.has_dead(clock)));
+        let remaining = store.scan(None, 0, PREFIX_END, 9, 999, true).unwrap().entries.pop().unwrap_or_default().2;
+        assert_eq!(observe(&remaining).1, observe(&record_of(&steps)).1);
+        assert!(!remaining.elements().is_some_and(|elements| elements.has_tombstones_up_to(clock)));
     }
 
     #[test]
-    fn a_store_shows_what_the_rows_say(steps in steps(), cold in any::<u16>(), flushed in any::<u16>()) {
+    fn reads_match_the_merged_rows_across_restarts_and_flushes(steps in steps(), cold in any::<u16>(), flushed in any::<u16>()) {
         let disk = MemoryDisk::new();
         let options = StoreOptions { row_cache_bytes: 1 << 20, ..StoreOptions::new("") };
         let mut store = Store::open_memory(&disk, &options).unwrap();
-        let mut horizon = Version::ZERO;
+        let mut flush_version = Version::ZERO;
         for (number, (clock, step)) in steps.iter().enumerate() {
             let mut batch = store.batch();
             with_row(*clock, step, |row| batch.push(row));
@@ -179,25 +179,25 @@ proptest! {
                 store = Store::open_memory(&disk, &options).unwrap();
             }
             if flushed >> (number % 16) & 3 == 3 {
-                horizon = version(*clock);
-                store.set_horizons(&[horizon]).unwrap();
+                flush_version = version(*clock);
+                store.set_flush_versions(&[flush_version]).unwrap();
             }
-            let expected = record_of(&steps[..=number]).under_horizon(horizon);
+            let expected = record_of(&steps[..=number]).apply_flush_version(flush_version);
             let read = store.read(key()).unwrap();
-            assert_eq!(shown(&read), shown(&expected), "{steps:?}");
+            assert_eq!(observe(&read), observe(&expected), "{steps:?}");
             let keys = store.live_keys(0, 0, PREFIX_END, 9, usize::MAX, UnixMillis(0)).unwrap().keys;
             assert_eq!(keys.len(), usize::from(expected.view(UnixMillis(0)).is_some()));
         }
     }
 
     #[test]
-    fn no_bytes_are_taken_for_a_patch_that_hurts(bytes: Vec<u8>, bend in any::<(prop::sample::Index, u8)>(), steps in steps()) {
+    fn decoding_corrupt_patches_and_records_never_panics(bytes: Vec<u8>, corruption in any::<(prop::sample::Index, u8)>(), steps in steps()) {
         let _ = Patch::read(&bytes, version(1));
         let mut encoded = record_of(&steps).encoded().to_vec();
         if !encoded.is_empty() {
-            let at = bend.0.index(encoded.len());
-            encoded[at] ^= bend.1;
-            let _ = Record::decode(&encoded).map(|record| shown(&record).2);
+            let at = corruption.0.index(encoded.len());
+            encoded[at] ^= corruption.1;
+            let _ = Record::decode(&encoded).map(|record| observe(&record).2);
         }
     }
 }
@@ -211,13 +211,14 @@ fn scores_are_ordered_as_numbers() {
 }
 
 #[test]
-fn who_must_not_wait_does_not_put_a_large_collection_together() {
+fn a_nonblocking_read_does_not_load_a_large_collection() {
     let disk = MemoryDisk::new();
     let options = StoreOptions::new("");
     for (members, is_small) in [(4_000u64, true), (5_000, false)] {
         let store = Store::open_memory(&disk, &options).unwrap();
         let mut patch = Patch::default();
-        (0..members).for_each(|member| patch.put(Place { kind: Kind::Set, at: member.into() }, b"", b""));
+        (0..members)
+            .for_each(|member| patch.put(ElementId { kind: ElementKind::Set, raw: member.into() }, b"", b""));
         let (patch, version) = (patch.into_bytes(), version(members));
         let mut batch = store.batch();
         batch.push(&Row { key: key(), cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
@@ -225,18 +226,17 @@ fn who_must_not_wait_does_not_put_a_large_collection_together() {
         drop(store);
         let store = Store::open_memory(&disk, &options).unwrap();
         assert_eq!(store.try_read(key()).unwrap().is_some(), is_small);
-        assert_eq!(store.read(key()).unwrap().elements().unwrap().len(Kind::Set) as u64, members);
+        assert_eq!(store.read(key()).unwrap().elements().unwrap().len(ElementKind::Set) as u64, members);
     }
 }
 
 #[test]
-fn an_order_that_is_kept_loses_old_scores_and_removed_members() {
+fn the_score_index_drops_old_scores_and_removed_members() {
     let mut elements = Elements::default();
     let mut set = |name: &[u8], score: Option<f64>| -> Vec<f64> {
-        let place = Place::named(Kind::SortedSet, name);
-        let member =
-            score.map(|score| Element::new(place, version(1), name, &score_key(score).to_be_bytes()));
-        elements.force(place, version(1), member.as_ref());
+        let id = ElementId::named(ElementKind::SortedSet, name);
+        let member = score.map(|score| Element::new(id, version(1), name, &score_key(score).to_be_bytes()));
+        elements.overwrite(id, version(1), member.as_ref());
         elements.by_score(0).map(Element::score).collect()
     };
     assert_eq!(set(b"a", Some(1.0)), [1.0]);

@@ -33,7 +33,7 @@ fn golden_row(cell: Cell, expiry: Option<u64>, body: Body<'static>) -> Row<'stat
 /// The encoding is frozen, because users' disks contain it. Changing it requires a new format and a
 /// migration.
 #[test]
-fn encoding_is_that_of_format_3() {
+fn the_row_encoding_is_unchanged_since_format_3() {
     let base = Version { hlc: Hlc(5), node: 6 };
     let cases = [
         (
@@ -47,12 +47,16 @@ fn encoding_is_that_of_format_3() {
             "120000000021222324",
         ),
         (
-            golden_row(Cell::Register, Some(0x2122_2324), Body::Formed(Form::Text, b"17")),
+            golden_row(
+                Cell::Register,
+                Some(0x2122_2324),
+                Body::ValueWithEncoding(StringEncoding::Text, b"17"),
+            ),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "1600000000212223243137",
         ),
         (
-            golden_row(Cell::Register, None, Body::Formed(Form::Raw, b"bar")),
+            golden_row(Cell::Register, None, Body::ValueWithEncoding(StringEncoding::Raw, b"bar")),
             "be59fabe0303666f6f03fefdfcfbfaf9f8f7eeedecebeae9e8e7",
             "07626172",
         ),
@@ -132,7 +136,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_give_an_error_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+    fn decoding_corrupt_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         if let Ok(parts) = decode_row_key(&bytes) {
             let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
             let row = Row { key, cell: parts.cell, version: parts.version, expiry: None, body: Body::Tombstone };

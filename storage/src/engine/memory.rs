@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Condvar, Mutex, RwLock, RwLockReadGuard};
 
-use crate::batch::changes;
-use crate::engine::{Cursor, Engine, Tier, Visit, Walk, walk};
+use crate::batch::operations;
+use crate::disk_space::DiskSpace;
+use crate::engine::{Cursor, Engine, Tier, Visit, WalkResult, walk};
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::horizon::Horizons;
-use crate::room::Space;
+use crate::flush_version::FlushVersions;
 use crate::stats::EngineStats;
-use crate::superseded::Superseded;
+use crate::superseded::SupersededFilter;
 
 /// The reported size of a disk whose free space is limited.
 const BOUNDED_BYTES: u64 = 32 << 10;
@@ -48,7 +48,7 @@ struct Disk {
     write_fault: bool,
     sync_fault: bool,
     /// Free space in bytes; `None` for unlimited.
-    room: Option<u64>,
+    free_bytes: Option<u64>,
     /// Whether [`Tier::Memory`] reads behave as if all data were on disk only.
     cold: bool,
 }
@@ -67,9 +67,9 @@ impl MemoryDisk {
     }
 
     /// Simulates a power failure: only the first `surviving` batches written since the last sync survive.
-    pub fn crash(&self, kept: usize) {
+    pub fn crash(&self, surviving: usize) {
         let mut disk = self.disk.write();
-        while disk.unsynced.len() > kept {
+        while disk.unsynced.len() > surviving {
             let batch = disk.unsynced.pop().unwrap_or_default();
             for replaced in batch.into_iter().rev() {
                 disk.put(replaced.family, replaced.key, replaced.value);
@@ -102,8 +102,8 @@ impl MemoryDisk {
 
     /// Limits the free space to `bytes`, on a disk that reports a size of 32 KiB. A write that does not fit
     /// fails. `None` removes the limit.
-    pub fn set_room(&self, bytes: Option<u64>) {
-        self.disk.write().room = bytes;
+    pub fn set_free_bytes(&self, bytes: Option<u64>) {
+        self.disk.write().free_bytes = bytes;
     }
 
     /// Sets whether disk reads and syncs block. Unsynced writes and memory-only reads are not affected.
@@ -143,10 +143,11 @@ impl Disk {
     ///
     /// # Errors
     /// [`StorageError::Full`] if they do not fit. The free space is then unchanged.
-    fn take_room(&mut self, bytes: u64) -> Result<(), StorageError> {
-        let Some(room) = &mut self.room else { return Ok(()) };
-        let left = room.checked_sub(bytes);
-        *room = left.ok_or_else(|| StorageError::Full { what: "injected fault: no space left".into() })?;
+    fn consume_space(&mut self, bytes: u64) -> Result<(), StorageError> {
+        let Some(free_bytes) = &mut self.free_bytes else { return Ok(()) };
+        let remaining = free_bytes.checked_sub(bytes);
+        *free_bytes =
+            remaining.ok_or_else(|| StorageError::Full { detail: "injected fault: no space left".into() })?;
         Ok(())
     }
 
@@ -188,36 +189,37 @@ impl Disk {
 
 /// The engine on a [`MemoryDisk`].
 #[derive(Debug)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryEngine {
     disk: MemoryDisk,
-    horizons: Horizons,
+    flush_versions: FlushVersions,
 }
 
-impl Memory {
+impl MemoryEngine {
     /// Opens `disk`. Compactions apply the flush versions in `flush_versions`.
-    pub(crate) fn new(disk: MemoryDisk, horizons: Horizons) -> Memory {
-        Memory { disk, horizons }
+    pub(crate) fn new(disk: MemoryDisk, flush_versions: FlushVersions) -> MemoryEngine {
+        MemoryEngine { disk, flush_versions }
     }
 }
 
-impl Engine for Memory {
+impl Engine for MemoryEngine {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
-        let changes = changes(batch).collect::<Result<Vec<_>, _>>()?;
+        let decoded = operations(batch).collect::<Result<Vec<_>, _>>()?;
         if sync {
             self.disk.wait();
         }
         let mut disk = self.disk.disk.write();
         if disk.write_fault {
-            return Err(StorageError::Failed { what: "injected write fault".into() });
+            return Err(StorageError::Failed { detail: "injected write fault".into() });
         }
         if sync && disk.sync_fault {
-            return Err(StorageError::Failed { what: "injected sync fault".into() });
+            return Err(StorageError::Failed { detail: "injected sync fault".into() });
         }
-        disk.take_room(batch.len() as u64)?;
-        let mut replaced = Vec::with_capacity(changes.len());
-        for change in changes {
-            let value = disk.put(change.family, change.key.to_vec(), change.value.map(<[u8]>::to_vec));
-            replaced.push(Replaced { family: change.family, key: change.key.to_vec(), value });
+        disk.consume_space(batch.len() as u64)?;
+        let mut replaced = Vec::with_capacity(decoded.len());
+        for operation in decoded {
+            let value =
+                disk.put(operation.family, operation.key.to_vec(), operation.value.map(<[u8]>::to_vec));
+            replaced.push(Replaced { family: operation.family, key: operation.key.to_vec(), value });
         }
         disk.writes += 1;
         if sync {
@@ -229,17 +231,17 @@ impl Engine for Memory {
         Ok(())
     }
 
-    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<Walk, StorageError> {
+    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError> {
         if tier == Tier::Disk {
             self.disk.wait();
         }
         let disk = self.disk.disk.read();
         if tier == Tier::Memory && disk.cold {
-            return Ok(Walk::Incomplete);
+            return Ok(WalkResult::Incomplete);
         }
         let mut cursor = MapCursor::new(&disk, Family::Rows);
         walk(&mut cursor, key, |at| at.starts_with(key), visit)?;
-        Ok(Walk::Done)
+        Ok(WalkResult::Done)
     }
 
     fn walk_range(
@@ -260,17 +262,21 @@ impl Engine for Memory {
         Ok(self.disk.disk.read().entries(family).get(key).cloned())
     }
 
-    fn space(&self) -> Space {
-        self.disk.disk.read().room.map_or(Space::ENDLESS, |free| Space { size: BOUNDED_BYTES, free })
+    fn space(&self) -> DiskSpace {
+        self.disk
+            .disk
+            .read()
+            .free_bytes
+            .map_or(DiskSpace::UNLIMITED, |free| DiskSpace { size: BOUNDED_BYTES, free })
     }
 
-    fn release(&self) {}
+    fn release_idle(&self) {}
 
     fn sync(&self) -> Result<(), StorageError> {
         self.disk.wait();
         let mut disk = self.disk.disk.write();
         if disk.sync_fault {
-            return Err(StorageError::Failed { what: "injected sync fault".into() });
+            return Err(StorageError::Failed { detail: "injected sync fault".into() });
         }
         disk.syncs += 1;
         disk.unsynced.clear();
@@ -287,12 +293,12 @@ impl Engine for Memory {
     }
 
     fn compact(&self) -> Result<(), StorageError> {
-        let mut superseded = Superseded::new(self.horizons.all());
+        let mut superseded = SupersededFilter::new(self.flush_versions.all());
         let mut disk = self.disk.disk.write();
         // Compaction inputs have been flushed, so a crash cannot lose a row that superseded another.
         disk.unsynced.clear();
         let [rows, ..] = &mut disk.families;
-        rows.retain(|key, value| !superseded.drops(key, value));
+        rows.retain(|key, value| !superseded.should_drop(key, value));
         Ok(())
     }
 }
@@ -301,20 +307,20 @@ struct MapCursor<'a> {
     entries: &'a Entries,
     /// Counts visited entries, for the row family only.
     rows_read: Option<&'a AtomicU64>,
-    here: Option<(&'a Vec<u8>, &'a Vec<u8>)>,
+    current: Option<(&'a Vec<u8>, &'a Vec<u8>)>,
 }
 
 impl<'a> MapCursor<'a> {
     fn new(disk: &'a RwLockReadGuard<'_, Disk>, family: Family) -> MapCursor<'a> {
         let rows_read = (family == Family::Rows).then_some(&disk.rows_read);
-        MapCursor { entries: disk.entries(family), rows_read, here: None }
+        MapCursor { entries: disk.entries(family), rows_read, current: None }
     }
 
     fn go_to(&mut self, entry: Option<(&'a Vec<u8>, &'a Vec<u8>)>) {
         if let (Some(_), Some(rows_read)) = (entry, self.rows_read) {
             rows_read.fetch_add(1, Ordering::Relaxed);
         }
-        self.here = entry;
+        self.current = entry;
     }
 
     fn first_from(&self, bound: Bound<&[u8]>) -> Option<(&'a Vec<u8>, &'a Vec<u8>)> {
@@ -328,10 +334,10 @@ impl Cursor for MapCursor<'_> {
     }
 
     fn advance(&mut self) {
-        self.go_to(self.here.and_then(|(key, _)| self.first_from(Bound::Excluded(key))));
+        self.go_to(self.current.and_then(|(key, _)| self.first_from(Bound::Excluded(key))));
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        self.here.map(|(key, value)| (key.as_slice(), value.as_slice()))
+        self.current.map(|(key, value)| (key.as_slice(), value.as_slice()))
     }
 }

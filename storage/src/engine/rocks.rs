@@ -1,11 +1,11 @@
 //! The RocksDB engine.
 
-mod exchange;
-mod flushing;
-mod kept;
+mod flush_watchdog;
+mod iterator_pool;
 mod manifest;
 mod memtable;
-mod mend;
+mod salvage;
+mod swap;
 mod tuning;
 
 use std::path::{Path, PathBuf};
@@ -19,15 +19,15 @@ use rocksdb::{
     WriteBatch, WriteOptions, properties,
 };
 
-use crate::engine::rocks::flushing::flushing;
-use crate::engine::rocks::kept::KeptIterators;
-use crate::engine::{Cursor, Engine, Finish, Tier, Visit, Walk, walk};
+use crate::disk_space::DiskSpace;
+use crate::engine::rocks::flush_watchdog::with_flush_watchdog;
+use crate::engine::rocks::iterator_pool::IteratorPool;
+use crate::engine::{Cursor, Engine, FinishSalvage, Tier, Visit, WalkResult, walk};
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::horizon::Horizons;
+use crate::flush_version::FlushVersions;
 use crate::options::StoreOptions;
-use crate::room::Space;
-use crate::stats::{DamageStats, EngineStats};
+use crate::stats::{CorruptionStats, EngineStats};
 
 /// How many levels `stats` reports.
 const LEVELS: usize = 7;
@@ -36,96 +36,102 @@ const LEVELS: usize = 7;
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 /// Limit on the total memtable size before a large batch, in multiples of the flush size. RocksDB limits only
 /// the number of memtables, and a batch that is larger than a memtable enlarges it.
-const HELD_FLUSHES_MAX: usize = 4;
+const BUFFERED_FLUSHES_MAX: usize = 4;
 
 /// RocksDB's messages for a disk that is full, or was full earlier. (Any other earlier error was reported by
 /// the write that hit it.)
 const NO_SPACE: [&str; 2] = ["No space left on device", "Writer has previous error"];
 
 /// The engine on a RocksDB database.
-pub(crate) struct Rocks {
+pub(crate) struct RocksEngine {
     // Declared before the database, so that they are dropped first.
-    in_memory: KeptIterators,
-    on_disk: KeptIterators,
+    memory_iterators: IteratorPool,
+    disk_iterators: IteratorPool,
     /// Write-locked while the database is reopened; `None` if reopening failed.
     open: RwLock<Option<Arc<DB>>>,
     /// Set after a failed write or a failed read-write open. Writes are rejected until the database is
     /// reopened.
-    is_shut: AtomicBool,
+    is_read_only: AtomicBool,
     /// Whether writes were stopped while some were not yet synced.
     is_unsynced: AtomicBool,
     dir: PathBuf,
-    tuned: tuning::Tuned,
-    damage: Mutex<DamageStats>,
+    tuning: tuning::Tuning,
+    corruption_stats: Mutex<CorruptionStats>,
     /// Held during long operations (copying, compaction) to prevent the database from being reopened. Does
     /// not block reads.
-    at_work: Mutex<()>,
-    to_os: WriteOptions,
-    to_disk: WriteOptions,
+    maintenance: Mutex<()>,
+    unsynced_write: WriteOptions,
+    synced_write: WriteOptions,
 }
 
 /// A guard that keeps the database open.
-type Open<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
+type DbGuard<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
 
-impl Rocks {
+impl RocksEngine {
     /// Opens or creates the database in `options.dir`. The compaction filter applies the flush versions in
     /// `flush_versions`.
-    pub(crate) fn open(options: &StoreOptions, horizons: Horizons) -> Result<Rocks, StorageError> {
+    pub(crate) fn open(
+        options: &StoreOptions,
+        flush_versions: FlushVersions,
+    ) -> Result<RocksEngine, StorageError> {
         let dir = options.dir.clone();
-        std::fs::create_dir_all(&dir).map_err(|error| unusable(&dir, &error))?;
-        exchange::settle(&dir)?;
-        let tuned = tuning::Tuned::new(options, horizons);
-        let (db, is_shut) = match tuned.open(&dir, true) {
+        std::fs::create_dir_all(&dir).map_err(|error| path_error(&dir, &error))?;
+        swap::complete_pending(&dir)?;
+        let tuning = tuning::Tuning::new(options, flush_versions);
+        let (db, is_read_only) = match tuning.open(&dir, true) {
             // The existing data can still be read.
-            Err(full @ StorageError::Full { .. }) => (tuned.open_read_only(&dir).map_err(|_| full)?, true),
+            Err(full @ StorageError::Full { .. }) => (tuning.open_read_only(&dir).map_err(|_| full)?, true),
             opened => (opened?, false),
         };
         // Safe now that no other process is using the directory.
-        exchange::clear(&dir)?;
-        Ok(Rocks::around(db, is_shut, dir, tuned))
+        swap::remove_scratch(&dir)?;
+        Ok(RocksEngine::from_db(db, is_read_only, dir, tuning))
     }
 
     /// Opens the database in `options.dir` read-only.
-    pub(crate) fn open_read_only(options: &StoreOptions, horizons: Horizons) -> Result<Rocks, StorageError> {
-        let mut tuned = tuning::Tuned::new(options, horizons);
-        tuned.database.create_if_missing(false);
-        Ok(Rocks::around(tuned.open_read_only(&options.dir)?, true, options.dir.clone(), tuned))
+    pub(crate) fn open_read_only(
+        options: &StoreOptions,
+        flush_versions: FlushVersions,
+    ) -> Result<RocksEngine, StorageError> {
+        let mut tuning = tuning::Tuning::new(options, flush_versions);
+        tuning.database.create_if_missing(false);
+        Ok(RocksEngine::from_db(tuning.open_read_only(&options.dir)?, true, options.dir.clone(), tuning))
     }
 
-    fn around(db: DB, is_shut: bool, dir: PathBuf, tuned: tuning::Tuned) -> Rocks {
-        let mut to_disk = WriteOptions::default();
-        to_disk.set_sync(true);
-        Rocks {
-            in_memory: KeptIterators::new(Tier::Memory),
-            on_disk: KeptIterators::new(Tier::Disk),
+    fn from_db(db: DB, is_read_only: bool, dir: PathBuf, tuning: tuning::Tuning) -> RocksEngine {
+        let mut synced_write = WriteOptions::default();
+        synced_write.set_sync(true);
+        RocksEngine {
+            memory_iterators: IteratorPool::new(Tier::Memory),
+            disk_iterators: IteratorPool::new(Tier::Disk),
             open: RwLock::new(Some(Arc::new(db))),
-            is_shut: AtomicBool::new(is_shut),
+            is_read_only: AtomicBool::new(is_read_only),
             is_unsynced: AtomicBool::default(),
             dir,
-            tuned,
-            damage: Mutex::default(),
-            at_work: Mutex::default(),
-            to_os: WriteOptions::default(),
-            to_disk,
+            tuning,
+            corruption_stats: Mutex::default(),
+            maintenance: Mutex::default(),
+            unsynced_write: WriteOptions::default(),
+            synced_write,
         }
     }
 
-    fn database(&self) -> Result<Open<'_>, StorageError> {
-        RwLockReadGuard::try_map(self.open.read(), Option::as_ref).map_err(|_| closed())
+    fn database(&self) -> Result<DbGuard<'_>, StorageError> {
+        RwLockReadGuard::try_map(self.open.read(), Option::as_ref).map_err(|_| closed_error())
     }
 
     fn close(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) {
-        self.in_memory.close();
-        self.on_disk.close();
+        self.memory_iterators.close();
+        self.disk_iterators.close();
         **open = None;
     }
 
     /// Reopens the closed database, falling back to read-only. Compactions are disabled while corruption is
     /// known, because a compaction that hits it stops all writes.
-    fn open_anew(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) -> Result<(), StorageError> {
-        let is_damaged = self.damage.lock().is_waiting;
-        let opened = self.tuned.open(&self.dir, !is_damaged);
-        self.is_shut.store(opened.is_err(), Ordering::Release);
+    fn reopen(&self, open: &mut RwLockWriteGuard<'_, Option<Arc<DB>>>) -> Result<(), StorageError> {
+        let is_corrupt = self.corruption_stats.lock().needs_salvage;
+        let opened = self.tuning.open(&self.dir, !is_corrupt);
+        self.is_read_only.store(opened.is_err(), Ordering::Release);
         match opened {
             Ok(db) => {
                 **open = Some(Arc::new(db));
@@ -134,7 +140,7 @@ impl Rocks {
                 Ok(())
             }
             Err(error) => {
-                **open = self.tuned.open_read_only(&self.dir).ok().map(Arc::new);
+                **open = self.tuning.open_read_only(&self.dir).ok().map(Arc::new);
                 Err(error)
             }
         }
@@ -143,18 +149,19 @@ impl Rocks {
     /// Rejects writes until the database is reopened.
     fn stop_writes(&self) {
         self.is_unsynced.store(true, Ordering::Release);
-        self.is_shut.store(true, Ordering::Release);
+        self.is_read_only.store(true, Ordering::Release);
     }
 
     /// Converts `error` and records corruption. A full disk stops writes, because a log sync would fail, and
     /// RocksDB cannot recover from a failed sync.
-    fn failed(&self, error: rocksdb::Error) -> StorageError {
-        let error = failed(error);
+    fn storage_error(&self, error: rocksdb::Error) -> StorageError {
+        let error = storage_error(error);
         match error {
             StorageError::Full { .. } => self.stop_writes(),
-            StorageError::Damaged { .. } => {
-                let mut damage = self.damage.lock();
-                (damage.is_waiting, damage.errors) = (true, damage.errors + 1);
+            StorageError::Corrupt { .. } => {
+                let mut corruption_stats = self.corruption_stats.lock();
+                (corruption_stats.needs_salvage, corruption_stats.errors) =
+                    (true, corruption_stats.errors + 1);
             }
             _ => {}
         }
@@ -163,28 +170,32 @@ impl Rocks {
 
     fn write_once(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
         let db = self.database()?;
-        if self.is_shut.load(Ordering::Acquire) {
-            return Err(shut());
+        if self.is_read_only.load(Ordering::Acquire) {
+            return Err(read_only_error());
         }
-        let options = if sync { &self.to_disk } else { &self.to_os };
-        let room = if batch.len() < LARGE_BATCH_BYTES { Ok(()) } else { self.hold(&db, HELD_FLUSHES_MAX) };
-        let written = room.and_then(|()| {
-            db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.failed(error))
+        let options = if sync { &self.synced_write } else { &self.unsynced_write };
+        let throttled = if batch.len() < LARGE_BATCH_BYTES {
+            Ok(())
+        } else {
+            self.limit_memtables(&db, BUFFERED_FLUSHES_MAX)
+        };
+        let written = throttled.and_then(|()| {
+            db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.storage_error(error))
         });
         // A write reads no SST file, so a compaction hit the corruption, and none of the batch was written.
-        if let Err(StorageError::Damaged { .. }) = written {
+        if let Err(StorageError::Corrupt { .. }) = written {
             self.stop_writes();
         }
         written
     }
 
     /// Flushes the memtables and waits, if they hold more than `flushes_max` times the flush size.
-    fn hold(&self, db: &DB, flushes_max: usize) -> Result<(), StorageError> {
-        let bytes_max = self.tuned.memtable_bytes * flushes_max;
-        if integer(db, properties::CUR_SIZE_ALL_MEM_TABLES) <= bytes_max as u64 {
+    fn limit_memtables(&self, db: &DB, flushes_max: usize) -> Result<(), StorageError> {
+        let bytes_max = self.tuning.memtable_bytes * flushes_max;
+        if int_property(db, properties::CUR_SIZE_ALL_MEM_TABLES) <= bytes_max as u64 {
             return Ok(());
         }
-        flushing(db, || db.flush()).map_err(|error| self.failed(error))
+        with_flush_watchdog(db, || db.flush()).map_err(|error| self.storage_error(error))
     }
 
     /// Walks the entries that begin with `key`. They all share its position prefix.
@@ -193,37 +204,37 @@ impl Rocks {
         iterator: &mut DBRawIterator<'_>,
         key: &[u8],
         visit: &mut Visit<'_>,
-    ) -> Result<Walk, StorageError> {
+    ) -> Result<WalkResult, StorageError> {
         walk(&mut RocksCursor(iterator), key, |at| at.starts_with(key), visit)?;
         match iterator.status() {
-            Ok(()) => Ok(Walk::Done),
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(Walk::Incomplete),
-            Err(error) => Err(self.failed(error)),
+            Ok(()) => Ok(WalkResult::Done),
+            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(WalkResult::Incomplete),
+            Err(error) => Err(self.storage_error(error)),
         }
     }
 }
 
-fn shut() -> StorageError {
-    StorageError::Full { what: "the database is read-only until it is reopened".into() }
+fn read_only_error() -> StorageError {
+    StorageError::Full { detail: "the database is read-only until it is reopened".into() }
 }
 
-fn closed() -> StorageError {
-    StorageError::Failed { what: "the database is closed".into() }
+fn closed_error() -> StorageError {
+    StorageError::Failed { detail: "the database is closed".into() }
 }
 
 fn family(db: &DB, family: Family) -> Result<impl AsColumnFamilyRef + '_, StorageError> {
     db.cf_handle(family.name())
-        .ok_or_else(|| StorageError::damaged(format!("column family {} is missing", family.name())))
+        .ok_or_else(|| StorageError::corrupt(format!("column family {} is missing", family.name())))
 }
 
-fn integer(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
+fn int_property(db: &DB, name: &rocksdb::properties::PropName) -> u64 {
     db.property_int_value(name).ok().flatten().unwrap_or_default()
 }
 
-impl Engine for Rocks {
+impl Engine for RocksEngine {
     fn write(&self, batch: &[u8], sync: bool) -> Result<(), StorageError> {
         match self.write_once(batch, sync) {
-            Err(StorageError::Damaged { .. }) => {
+            Err(StorageError::Corrupt { .. }) => {
                 self.make_writable()?;
                 self.write_once(batch, sync)
             }
@@ -231,17 +242,17 @@ impl Engine for Rocks {
         }
     }
 
-    fn make_room(&self) -> Result<(), StorageError> {
-        self.hold(&*self.database()?, tuning::FLUSHES_WAITING_MAX - 1)
+    fn wait_for_flush_backlog(&self) -> Result<(), StorageError> {
+        self.limit_memtables(&*self.database()?, tuning::FLUSHES_WAITING_MAX - 1)
     }
 
-    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<Walk, StorageError> {
+    fn walk_key(&self, key: &[u8], tier: Tier, visit: &mut Visit<'_>) -> Result<WalkResult, StorageError> {
         let db = self.database()?;
         let mut walk = |iterator: &mut DBRawIterator<'_>| self.walk_prefix(iterator, key, visit);
         match tier {
-            Tier::Memory => self.in_memory.with(&db, walk),
-            Tier::Disk => self.on_disk.with(&db, walk),
-            Tier::Past => walk(&mut db.raw_iterator_opt(kept::options(tier))),
+            Tier::Memory => self.memory_iterators.with(&db, walk),
+            Tier::Disk => self.disk_iterators.with(&db, walk),
+            Tier::DiskUncached => walk(&mut db.raw_iterator_opt(iterator_pool::options(tier))),
         }
     }
 
@@ -263,44 +274,45 @@ impl Engine for Rocks {
             other => db.raw_iterator_cf_opt(&self::family(&db, other)?, options),
         };
         walk(&mut RocksCursor(&mut iterator), start, |_| true, visit)?;
-        iterator.status().map_err(|error| self.failed(error))
+        iterator.status().map_err(|error| self.storage_error(error))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let db = self.database()?;
-        db.get_cf(&self::family(&db, family)?, key).map_err(|error| self.failed(error))
+        db.get_cf(&self::family(&db, family)?, key).map_err(|error| self.storage_error(error))
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        if self.is_shut.load(Ordering::Acquire) {
-            return if self.is_unsynced.load(Ordering::Acquire) { Err(shut()) } else { Ok(()) };
+        if self.is_read_only.load(Ordering::Acquire) {
+            return if self.is_unsynced.load(Ordering::Acquire) { Err(read_only_error()) } else { Ok(()) };
         }
-        self.database()?.flush_wal(true).map_err(|error| self.failed(error))
+        self.database()?.flush_wal(true).map_err(|error| self.storage_error(error))
     }
 
-    fn space(&self) -> Space {
-        let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return Space::ENDLESS };
-        let memtables = self.database().map_or(0, |db| integer(&db, properties::CUR_SIZE_ALL_MEM_TABLES));
+    fn space(&self) -> DiskSpace {
+        let Ok(disk) = rustix::fs::statvfs(&self.dir) else { return DiskSpace::UNLIMITED };
+        let memtables =
+            self.database().map_or(0, |db| int_property(&db, properties::CUR_SIZE_ALL_MEM_TABLES));
         let free = (disk.f_bavail * disk.f_frsize).saturating_sub(memtables);
-        Space { size: disk.f_blocks * disk.f_frsize, free }
+        DiskSpace { size: disk.f_blocks * disk.f_frsize, free }
     }
 
     /// Reopens the database, which blocks reads.
     fn make_writable(&self) -> Result<(), StorageError> {
         let mut open = self.open.write();
-        if !self.is_shut.load(Ordering::Acquire) {
+        if !self.is_read_only.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.at_work.is_locked() {
-            return Err(shut());
+        if self.maintenance.is_locked() {
+            return Err(read_only_error());
         }
         self.close(&mut open);
-        self.open_anew(&mut open)
+        self.reopen(&mut open)
     }
 
-    fn release(&self) {
-        self.in_memory.release();
-        self.on_disk.release();
+    fn release_idle(&self) {
+        self.memory_iterators.release_idle();
+        self.disk_iterators.release_idle();
     }
 
     /// Batches identify column families by number. RocksDB numbers families in creation order, so in a
@@ -312,7 +324,7 @@ impl Engine for Rocks {
             probe.put_cf(&self::family(&db, family)?, [], []);
             // The family number follows the 12-byte header and the tag.
             if probe.data().get(13).copied().map(usize::from) != Some(family as usize) {
-                return Err(StorageError::damaged(format!(
+                return Err(StorageError::corrupt(format!(
                     "column family {} has an unexpected number",
                     family.name()
                 )));
@@ -328,42 +340,42 @@ impl Engine for Rocks {
             db.property_value(&name).ok().flatten().and_then(|text| text.parse().ok()).unwrap_or_default()
         };
         EngineStats {
-            rows_estimated: integer(&db, properties::ESTIMATE_NUM_KEYS),
-            memtable_bytes: integer(&db, properties::CUR_SIZE_ALL_MEM_TABLES),
-            table_bytes: integer(&db, properties::LIVE_SST_FILES_SIZE),
-            block_cache_bytes: integer(&db, properties::BLOCK_CACHE_USAGE),
-            table_readers_bytes: integer(&db, properties::ESTIMATE_TABLE_READERS_MEM),
+            rows_estimated: int_property(&db, properties::ESTIMATE_NUM_KEYS),
+            memtable_bytes: int_property(&db, properties::CUR_SIZE_ALL_MEM_TABLES),
+            table_bytes: int_property(&db, properties::LIVE_SST_FILES_SIZE),
+            block_cache_bytes: int_property(&db, properties::BLOCK_CACHE_USAGE),
+            table_readers_bytes: int_property(&db, properties::ESTIMATE_TABLE_READERS_MEM),
             files_at_level: (0..LEVELS).map(files).collect(),
-            compaction_pending_bytes: integer(&db, properties::ESTIMATE_PENDING_COMPACTION_BYTES),
-            compactions_running: integer(&db, properties::NUM_RUNNING_COMPACTIONS),
-            flushes_running: integer(&db, properties::NUM_RUNNING_FLUSHES),
-            delayed_write_rate: integer(&db, properties::ACTUAL_DELAYED_WRITE_RATE),
-            write_stopped: integer(&db, properties::IS_WRITE_STOPPED) != 0,
-            background_errors: integer(&db, properties::BACKGROUND_ERRORS),
+            compaction_pending_bytes: int_property(&db, properties::ESTIMATE_PENDING_COMPACTION_BYTES),
+            compactions_running: int_property(&db, properties::NUM_RUNNING_COMPACTIONS),
+            flushes_running: int_property(&db, properties::NUM_RUNNING_FLUSHES),
+            delayed_write_rate: int_property(&db, properties::ACTUAL_DELAYED_WRITE_RATE),
+            write_stopped: int_property(&db, properties::IS_WRITE_STOPPED) != 0,
+            background_errors: int_property(&db, properties::BACKGROUND_ERRORS),
         }
     }
 
     fn checkpoint(&self, to: &Path) -> Result<(), StorageError> {
-        let _at_work = self.at_work.lock();
-        if self.is_shut.load(Ordering::Acquire) {
-            return Err(shut());
+        let _maintenance = self.maintenance.lock();
+        if self.is_read_only.load(Ordering::Acquire) {
+            return Err(read_only_error());
         }
         let db = Arc::clone(&*self.database()?);
-        flushing(&db, || Checkpoint::new(&*db)?.create_checkpoint(to)).map_err(failed)
+        with_flush_watchdog(&db, || Checkpoint::new(&*db)?.create_checkpoint(to)).map_err(storage_error)
     }
 
     fn compact(&self) -> Result<(), StorageError> {
-        let at_work = self.at_work.lock();
-        if self.is_shut.load(Ordering::Acquire) {
-            return Err(shut());
+        let maintenance = self.maintenance.lock();
+        if self.is_read_only.load(Ordering::Acquire) {
+            return Err(read_only_error());
         }
         let db = Arc::clone(&*self.database()?);
         let mut options = rocksdb::CompactOptions::default();
         options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::ForceOptimized);
-        let errors = || integer(&db, properties::BACKGROUND_ERRORS);
+        let errors = || int_property(&db, properties::BACKGROUND_ERRORS);
         let errors_before = errors();
-        flushing(&db, || {
-            db.flush().map_err(|error| self.failed(error))?;
+        with_flush_watchdog(&db, || {
+            db.flush().map_err(|error| self.storage_error(error))?;
             // This call also flushes more recent writes, and does not report errors.
             db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
             Ok(())
@@ -375,23 +387,25 @@ impl Engine for Rocks {
         // case.
         let mut probe = WriteBatch::default();
         probe.delete_cf(&family(&db, Family::Meta)?, []);
-        if let Err(StorageError::Damaged { .. }) = db.write_opt(probe, &self.to_os).map_err(failed) {
+        if let Err(StorageError::Corrupt { .. }) =
+            db.write_opt(probe, &self.unsynced_write).map_err(storage_error)
+        {
             return Ok(());
         }
-        drop((db, at_work));
+        drop((db, maintenance));
         // After running out of disk space, RocksDB rejects compactions whose input is larger than the free
         // space, even if the output would be tiny. Reopening resets that.
         self.stop_writes();
         self.make_writable()?;
-        Err(StorageError::Full { what: "a compaction was aborted".into() })
+        Err(StorageError::Full { detail: "a compaction was aborted".into() })
     }
 
-    fn damage(&self) -> DamageStats {
-        *self.damage.lock()
+    fn corruption_stats(&self) -> CorruptionStats {
+        *self.corruption_stats.lock()
     }
 
-    fn mend(&self, has_replicas: bool, finish: &mut Finish<'_>) -> Result<(), StorageError> {
-        self.mend_by_copy(has_replicas, finish)
+    fn salvage(&self, has_replicas: bool, finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
+        self.salvage_by_copy(has_replicas, finish)
     }
 }
 
@@ -413,18 +427,18 @@ impl Cursor for RocksCursor<'_, '_> {
     }
 }
 
-impl tuning::Tuned {
+impl tuning::Tuning {
     /// Opens or creates the database in `dir`.
     fn open(&self, dir: &Path, with_compactions: bool) -> Result<DB, StorageError> {
         manifest::check(dir)?;
         DB::open_cf_descriptors(&self.database, dir, self.families(dir, with_compactions))
-            .map_err(|error| opening_failed(&error, dir))
+            .map_err(|error| open_error(&error, dir))
     }
 
     /// Opens the database in `dir` read-only.
     fn open_read_only(&self, dir: &Path) -> Result<DB, StorageError> {
         DB::open_cf_descriptors_read_only(&self.database, dir, self.families(dir, false), false)
-            .map_err(|error| opening_failed(&error, dir))
+            .map_err(|error| open_error(&error, dir))
     }
 
     fn families(&self, dir: &Path, with_compactions: bool) -> Vec<ColumnFamilyDescriptor> {
@@ -449,26 +463,28 @@ fn family_names(dir: &Path) -> Vec<String> {
     names
 }
 
-fn unusable(path: &Path, error: &std::io::Error) -> StorageError {
-    StorageError::Failed { what: format!("{}: {error}", path.display()) }
+fn path_error(path: &Path, error: &std::io::Error) -> StorageError {
+    StorageError::Failed { detail: format!("{}: {error}", path.display()) }
 }
 
-fn opening_failed(error: &rocksdb::Error, dir: &Path) -> StorageError {
+fn open_error(error: &rocksdb::Error, dir: &Path) -> StorageError {
     let text = error.to_string();
     if text.contains("While lock file") || text.contains("lock hold by current process") {
         return StorageError::InUse { dir: dir.to_path_buf() };
     }
-    of_kind(&error.kind(), text)
+    classify_error(&error.kind(), text)
 }
 
-fn failed(error: rocksdb::Error) -> StorageError {
-    of_kind(&error.kind(), error.into_string())
+fn storage_error(error: rocksdb::Error) -> StorageError {
+    classify_error(&error.kind(), error.into_string())
 }
 
-fn of_kind(kind: &ErrorKind, what: String) -> StorageError {
+fn classify_error(kind: &ErrorKind, detail: String) -> StorageError {
     match kind {
-        ErrorKind::Corruption => StorageError::damaged(what),
-        ErrorKind::IOError if NO_SPACE.iter().any(|text| what.contains(text)) => StorageError::Full { what },
-        _ => StorageError::Failed { what },
+        ErrorKind::Corruption => StorageError::corrupt(detail),
+        ErrorKind::IOError if NO_SPACE.iter().any(|text| detail.contains(text)) => {
+            StorageError::Full { detail }
+        }
+        _ => StorageError::Failed { detail },
     }
 }

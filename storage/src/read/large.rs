@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{Found, Strings};
-use crate::elements::{Kind, Place};
+use super::{RecordAssembler, Strings};
+use crate::elements::{ElementId, ElementKind};
 use crate::encode::{KIND_REGISTER, decode_row_key, decode_row_value, put_key};
 use crate::engine::{Advance, Engine, Tier};
 use crate::error::StorageError;
@@ -13,9 +13,9 @@ use crate::row::{Body, Cell};
 use crate::version::Version;
 
 /// Maximum number of attempts at a summary, which restarts if the key is replaced concurrently.
-const TRIES_MAX: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
-/// What [`Large::pass`] does with an element.
+/// What [`LargeKeyReader::scan`] does with an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Choice {
     Keep,
@@ -27,29 +27,29 @@ pub(crate) enum Choice {
 }
 
 /// A reader for one key on disk.
-pub(crate) struct Large<'a> {
+pub(crate) struct LargeKeyReader<'a> {
     engine: &'a dyn Engine,
     /// The common prefix of the key's row keys.
-    shared: Vec<u8>,
+    key_prefix: Vec<u8>,
     /// Elements at or below this version are superseded. The register sorts after them, so it is read
     /// separately first.
     base: Version,
 }
 
-impl<'a> Large<'a> {
+impl<'a> LargeKeyReader<'a> {
     /// Opens `key`, ignoring rows at or below the flush version `flush_version`.
     pub(crate) fn open(
         engine: &'a dyn Engine,
         key: KeyRef<'_>,
-        horizon: Version,
-    ) -> Result<Large<'a>, StorageError> {
-        let (mut shared, mut base) = (Vec::new(), horizon);
-        put_key(&mut shared, key);
-        engine.walk_key(&[&shared[..], &[KIND_REGISTER]].concat(), Tier::Disk, &mut |row_key, _| {
+        flush_version: Version,
+    ) -> Result<LargeKeyReader<'a>, StorageError> {
+        let (mut key_prefix, mut base) = (Vec::new(), flush_version);
+        put_key(&mut key_prefix, key);
+        engine.walk_key(&[&key_prefix[..], &[KIND_REGISTER]].concat(), Tier::Disk, &mut |row_key, _| {
             base = base.max(decode_row_key(row_key)?.version);
             Ok(Advance::Stop)
         })?;
-        Ok(Large { engine, shared, base })
+        Ok(LargeKeyReader { engine, key_prefix, base })
     }
 
     /// The version up to which elements are superseded.
@@ -60,39 +60,39 @@ impl<'a> Large<'a> {
     /// Reads the record with its collection-wide rows. Passes the newest row of every other element that is
     /// not superseded, from ID `from` on, to `choose`, in the form that
     /// [`Elements::put`](crate::Elements::put) accepts.
-    pub(crate) fn pass(
+    pub(crate) fn scan(
         &self,
         strings: Strings,
-        from: Place,
-        mut choose: impl FnMut(Place, Version, Option<&[u8]>) -> Choice,
-    ) -> Result<Found, StorageError> {
-        let mut found = Found::default();
-        found.cells.elements_mut().raise_base(self.base);
-        found.cells.elements_mut().put_off_order();
-        self.engine.walk_key(&self.shared, Tier::Past, &mut |row_key, row_value| {
+        from: ElementId,
+        mut choose: impl FnMut(ElementId, Version, Option<&[u8]>) -> Choice,
+    ) -> Result<RecordAssembler, StorageError> {
+        let mut assembler = RecordAssembler::default();
+        assembler.cells.elements_mut().raise_base(self.base);
+        assembler.cells.elements_mut().begin_bulk_load();
+        self.engine.walk_key(&self.key_prefix, Tier::DiskUncached, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
-            let elements = found.cells.elements_mut();
-            let place = match key.cell {
-                Cell::Element { place } if !concerns_all(place) => place,
-                _ => return found.take(&key, &value, strings),
+            let elements = assembler.cells.elements_mut();
+            let id = match key.cell {
+                Cell::Element { id } if !is_collection_wide(id) => id,
+                _ => return assembler.add_row(&key, &value, strings),
             };
-            if place < from {
+            if id < from {
                 return Ok(Advance::Element(from));
             }
-            if key.version <= self.base || elements.is_taken(place, key.version, value.body.bytes()) {
-                found.elements += 1;
+            if key.version <= self.base || elements.is_trimmed(id, key.version, value.body.bytes()) {
+                assembler.elements += 1;
                 return Ok(Advance::NextCell);
             }
-            match choose(place, key.version, value.body.bytes()) {
-                Choice::Keep => return found.take(&key, &value, strings),
-                Choice::Count => elements.count(place, key.version, value.body.bytes()),
+            match choose(id, key.version, value.body.bytes()) {
+                Choice::Keep => return assembler.add_row(&key, &value, strings),
+                Choice::Count => elements.count(id, key.version, value.body.bytes()),
                 Choice::Skip => {}
                 Choice::Stop => return Ok(Advance::Register),
             }
             Ok(Advance::NextCell)
         })?;
-        found.check()?;
-        Ok(found)
+        assembler.check()?;
+        Ok(assembler)
     }
 
     /// Reads the record with the digest and lengths of all elements, but keeps only the first element that
@@ -100,53 +100,55 @@ impl<'a> Large<'a> {
     pub(crate) fn summary(
         mut self,
         is_wanted: impl Fn(Version, Option<&[u8]>) -> bool,
-    ) -> Result<Found, StorageError> {
-        for _ in 0..TRIES_MAX {
+    ) -> Result<RecordAssembler, StorageError> {
+        for _ in 0..ATTEMPTS_MAX {
             let (mut oldest, mut has_one) = (None::<Version>, false);
-            let found = self.pass(Strings::None, Place::FIRST, |_, version, content| {
+            let assembler = self.scan(Strings::None, ElementId::FIRST, |_, version, content| {
                 oldest = Some(oldest.map_or(version, |oldest| oldest.min(version)));
-                let is_kept = is_wanted(version, content) && !std::mem::replace(&mut has_one, true);
-                if is_kept { Choice::Keep } else { Choice::Count }
+                let should_keep = is_wanted(version, content) && !std::mem::replace(&mut has_one, true);
+                if should_keep { Choice::Keep } else { Choice::Count }
             })?;
-            self.base = found.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
+            self.base = assembler.complete.as_ref().map_or(self.base, |record| record.base().max(self.base));
             // If a new register superseded elements that were already counted, start over: they cannot be
             // subtracted.
             if oldest.is_none_or(|oldest| oldest > self.base) {
-                return Ok(found);
+                return Ok(assembler);
             }
         }
-        Err(StorageError::Failed { what: "a large key was overwritten during every attempt to read it".into() })
+        Err(StorageError::Failed {
+            detail: "a large key was overwritten during every attempt to read it".into(),
+        })
     }
 
     /// Reads a projection: the elements with the IDs in `ids`, and the kinds that have other elements.
     /// Long strings are left empty.
-    pub(crate) fn excerpt(&self, places: &[u8]) -> Result<Found, StorageError> {
-        let named: BTreeSet<Place> = Place::all_of(places).chain([Place::REWRITTEN]).collect();
-        let mut found = Found::default();
-        self.engine.walk_key(&self.shared, Tier::Disk, &mut |row_key, row_value| {
+    pub(crate) fn projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
+        let named: BTreeSet<ElementId> = ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
+        let mut assembler = RecordAssembler::default();
+        self.engine.walk_key(&self.key_prefix, Tier::Disk, &mut |row_key, row_value| {
             let (key, value) = (decode_row_key(row_key)?, decode_row_value(row_value)?);
-            let place = match key.cell {
-                Cell::Element { place } if !concerns_all(place) && !named.contains(&place) => place,
-                _ => return found.take(&key, &value, Strings::Short),
+            let id = match key.cell {
+                Cell::Element { id } if !is_collection_wide(id) && !named.contains(&id) => id,
+                _ => return assembler.add_row(&key, &value, Strings::Short),
             };
-            let elements = found.cells.elements_mut();
+            let elements = assembler.cells.elements_mut();
             if key.version > self.base
                 && value.body != Body::Tombstone
-                && !elements.is_taken(place, key.version, value.body.bytes())
+                && !elements.is_trimmed(id, key.version, value.body.bytes())
             {
-                elements.see_others(place.kind.bit());
+                elements.add_omitted_kinds(id.kind.bit());
             }
-            if !elements.has_others(place.kind) {
+            if !elements.has_omitted(id.kind) {
                 return Ok(Advance::NextCell);
             }
-            let next_kind = Kind::of_code(place.kind as u8 + 1).map(|kind| Place { kind, at: 0 });
-            let next = named.range(place..).next().copied().into_iter().chain(next_kind).min();
+            let next_kind = ElementKind::from_code(id.kind as u8 + 1).map(|kind| ElementId { kind, raw: 0 });
+            let next = named.range(id..).next().copied().into_iter().chain(next_kind).min();
             Ok(next.map_or(Advance::Register, Advance::Element))
         })?;
-        Ok(found)
+        Ok(assembler)
     }
 }
 
-fn concerns_all(place: Place) -> bool {
-    place.kind == Kind::Head || place == Place::REWRITTEN
+fn is_collection_wide(id: ElementId) -> bool {
+    id.kind == ElementKind::Metadata || id == ElementId::REWRITTEN
 }

@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::siblings::{StagedSiblings, put_cells, settled};
+use super::siblings::{StagedSiblings, put_cells, retained_cells};
 use super::{
-    COUNTER_BYTES, CounterCell, EXPIRY, FORM_SHIFT, HEAD_BYTES, REGISTER, Record, Register, SIBLINGS,
+    COUNTER_BYTES, CounterCell, ENCODING_SHIFT, EXPIRY, HEADER_BYTES, REGISTER, Record, Register, SIBLINGS,
     TOMBSTONE, put_version,
 };
-use crate::elements::{Elements, Place};
-use crate::row::{Body, Cell, Form, Row};
+use crate::elements::{ElementId, Elements};
+use crate::row::{Body, Cell, Row, StringEncoding};
 use crate::version::Version;
 
 /// Collects rows of one key, in any order, keeping the newest of each cell.
@@ -63,10 +63,10 @@ impl<'a> RecordBuilder<'a> {
         for cell in record.all_sibling_cells() {
             self.add_siblings(cell.actor, cell.version, cell.base, Cow::Borrowed(cell.set));
         }
-        for (place, version, content) in record.elements().into_iter().flat_map(Elements::rows) {
-            self.elements.put(place, version, content);
+        for (id, version, content) in record.elements().into_iter().flat_map(Elements::rows) {
+            self.elements.put(id, version, content);
         }
-        self.elements.see_others(record.elements().map_or(0, Elements::others));
+        self.elements.add_omitted_kinds(record.elements().map_or(0, Elements::omitted_kinds));
     }
 
     /// The elements added so far, including those that the register supersedes.
@@ -84,13 +84,13 @@ impl<'a> RecordBuilder<'a> {
     }
 
     pub(crate) fn add_register(&mut self, register: Register<'a>) {
-        if self.register.is_none_or(|own| own.yields_to(&register)) {
+        if self.register.is_none_or(|own| own.is_superseded_by(&register)) {
             self.register = Some(register);
         }
     }
 
-    pub(crate) fn add_element(&mut self, place: Place, version: Version, content: Option<&[u8]>) {
-        self.elements.put(place, version, content);
+    pub(crate) fn add_element(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
+        self.elements.put(id, version, content);
     }
 
     pub(crate) fn add_counter(&mut self, cell: CounterCell) {
@@ -113,26 +113,27 @@ impl<'a> RecordBuilder<'a> {
 
     /// The register, unless it is a purge marker next to other cells, which are based on the absence of a
     /// register.
-    fn shown_register(&self) -> Option<Register<'a>> {
+    fn visible_register(&self) -> Option<Register<'a>> {
         let has_cells = !self.counters.is_empty() || !self.siblings.is_empty() || !self.elements.is_empty();
         self.register.filter(|r| r.version > Version::ZERO || !has_cells)
     }
 
     /// Encodes the collected rows as a record.
     pub fn build(&self) -> Record {
-        let value = self.shown_register().and_then(|r| r.value).unwrap_or_default();
-        let mut out = Vec::with_capacity(HEAD_BYTES + 24 + self.counters.len() * COUNTER_BYTES + value.len());
+        let value = self.visible_register().and_then(|r| r.value).unwrap_or_default();
+        let mut out =
+            Vec::with_capacity(HEADER_BYTES + 24 + self.counters.len() * COUNTER_BYTES + value.len());
         self.encode_into(&mut out);
-        let record = if out.is_empty() { Record::ABSENT } else { Record::whole(Arc::from(out)) };
+        let record = if out.is_empty() { Record::ABSENT } else { Record::from_bytes(Arc::from(out)) };
         if self.elements.is_empty() {
             return record;
         }
-        record.with_elements(self.elements.above(self.base()).settled())
+        record.with_elements(self.elements.above(self.base()).end_bulk_load())
     }
 
     /// The collected elements, if there are any.
     pub(crate) fn elements(&self) -> Option<Elements> {
-        Some(self.elements.above(self.base()).settled()).filter(|elements| !elements.is_empty())
+        Some(self.elements.above(self.base()).end_bulk_load()).filter(|elements| !elements.is_empty())
     }
 
     /// Appends the encoding of the collected rows, without the elements. Appends nothing if there are no such
@@ -141,15 +142,15 @@ impl<'a> RecordBuilder<'a> {
         if self.register.is_none() && self.counters.is_empty() && self.siblings.is_empty() {
             return;
         }
-        let register = self.shown_register();
+        let register = self.visible_register();
         let value = register.and_then(|r| r.value).unwrap_or_default();
         let flags = register.map_or(0, |r| {
             REGISTER
                 | if r.value.is_none() { TOMBSTONE } else { 0 }
                 | if r.expiry.is_some() { EXPIRY } else { 0 }
-                | Form::code(r.form) << FORM_SHIFT
+                | StringEncoding::code(r.encoding) << ENCODING_SHIFT
         });
-        let siblings = settled(self.register, &self.siblings);
+        let siblings = retained_cells(self.register, &self.siblings);
         out.push(if siblings.is_empty() { flags } else { flags | SIBLINGS });
         let count = u16::try_from(self.counters.len()).unwrap_or(u16::MAX);
         out.extend_from_slice(&count.to_le_bytes());

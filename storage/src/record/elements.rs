@@ -6,18 +6,18 @@
 //! ```
 
 use super::{ELEMENTS, Record, put_version, version_at};
-use crate::elements::{Elements, Kind, Place, take_content};
+use crate::elements::{ElementId, ElementKind, Elements, take_content};
 use crate::varint;
 
 /// Length of an element ID and a version.
 const FIXED_BYTES: usize = 1 + 16 + 16;
 
 pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
-    let mut out = vec![ELEMENTS, elements.others()];
+    let mut out = vec![ELEMENTS, elements.omitted_kinds()];
     out.extend_from_slice(&u32::try_from(head.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(head);
-    for (place, version, content) in elements.rows() {
-        place.put(&mut out);
+    for (id, version, content) in elements.rows() {
+        id.put(&mut out);
         put_version(&mut out, version);
         varint::put(&mut out, content.map_or(0, |content| content.len() as u64 + 1));
         out.extend_from_slice(content.unwrap_or_default());
@@ -27,20 +27,21 @@ pub(super) fn encode_elements(head: &[u8], elements: &Elements) -> Vec<u8> {
 
 /// Returns `None` if `bytes` is malformed.
 pub(super) fn decode_elements(bytes: &[u8]) -> Option<Record> {
-    let ([_, others], rest) = bytes.split_first_chunk()?;
+    let ([_, omitted_kinds], rest) = bytes.split_first_chunk()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (head, mut rest) = rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)?;
     if head.first() == Some(&ELEMENTS) {
         return None;
     }
     let (record, mut elements) = (Record::decode(head).ok()?, Elements::default());
-    elements.see_others(*others);
+    elements.add_omitted_kinds(*omitted_kinds);
     while !rest.is_empty() {
         let (fixed, after) = rest.split_at_checked(FIXED_BYTES)?;
         let (&kind, at) = fixed.split_first()?;
-        let place = Place { kind: Kind::of_code(kind)?, at: u128::from_be_bytes(*at.first_chunk()?) };
-        let (content, after) = take_content(place, after)?;
-        elements.put(place, version_at(fixed, 17)?, content);
+        let id =
+            ElementId { kind: ElementKind::from_code(kind)?, raw: u128::from_be_bytes(*at.first_chunk()?) };
+        let (content, after) = take_content(id, after)?;
+        elements.put(id, version_at(fixed, 17)?, content);
         rest = after;
     }
     (!elements.is_empty()).then(|| record.with_elements(elements))

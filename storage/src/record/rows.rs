@@ -1,7 +1,7 @@
 //! Converts records back to rows, and computes which rows another record lacks.
 
 use super::{Record, SiblingCell};
-use crate::elements::{Elements, Patch, Place};
+use crate::elements::{ElementId, Elements, Patch};
 use crate::key::KeyRef;
 use crate::row::{Body, Cell, Row};
 use crate::version::Version;
@@ -14,7 +14,7 @@ impl Record {
             cell: Cell::Register,
             version: r.version,
             expiry: r.expiry,
-            body: r.value.map_or(Body::Tombstone, |value| Body::string(value, r.form)),
+            body: r.value.map_or(Body::Tombstone, |value| Body::string(value, r.encoding)),
         });
         let counters = self.counters().map(move |cell| Row {
             key,
@@ -31,9 +31,9 @@ impl Record {
             body: Body::Siblings { base: cell.base, set: cell.set },
         });
         let elements =
-            self.elements().into_iter().flat_map(Elements::rows).map(move |(place, version, content)| Row {
+            self.elements().into_iter().flat_map(Elements::rows).map(move |(id, version, content)| Row {
                 key,
-                cell: Cell::Element { place },
+                cell: Cell::Element { id },
                 version,
                 expiry: None,
                 body: content.map_or(Body::Tombstone, Body::Value),
@@ -48,7 +48,7 @@ impl Record {
             .take_while(|row| !matches!(row.cell, Cell::Element { .. }))
             .for_each(|row| visit(&row));
         if let Some(elements) = self.elements() {
-            let (version, patch) = (elements.newest(), Patch::of(elements).into_bytes());
+            let (version, patch) = (elements.newest(), Patch::from_elements(elements).into_bytes());
             visit(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
         }
     }
@@ -62,12 +62,12 @@ impl Record {
     ) -> impl Iterator<Item = Row<'a>> + 'a {
         let (base, sibling_base) = (self.base(), self.sibling_base());
         self.rows(key).filter(move |row| {
-            let is_void = match row.body {
+            let is_superseded = match row.body {
                 Body::Counter { base: own, .. } => own < base,
                 Body::Siblings { base: own, .. } => own < sibling_base,
-                Body::Tombstone | Body::Value(_) | Body::Formed(..) => false,
+                Body::Tombstone | Body::Value(_) | Body::ValueWithEncoding(..) => false,
             };
-            !is_void && !other.covers(row)
+            !is_superseded && !other.covers(row)
         })
     }
 
@@ -87,20 +87,20 @@ impl Record {
                 self.covers_siblings(&SiblingCell { actor, version: row.version, base, set })
             }
             (Cell::Siblings { .. }, _) => true,
-            (Cell::Element { place }, body) => self.covers_element(place, row.version, body.bytes()),
+            (Cell::Element { id }, body) => self.covers_element(id, row.version, body.bytes()),
             (Cell::Patch, body) => {
                 let patched = body.bytes().and_then(|patch| Patch::read(patch, row.version));
                 patched
                     .unwrap_or_default()
                     .iter()
-                    .all(|new| self.covers_element(new.place, new.version, new.content))
+                    .all(|new| self.covers_element(new.id, new.version, new.content))
             }
         }
     }
 
-    fn covers_element(&self, place: Place, version: Version, content: Option<&[u8]>) -> bool {
+    fn covers_element(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         let covers = |elements: &Elements| {
-            elements.version_of(place) >= Some(version) || elements.is_taken(place, version, content)
+            elements.version_of(id) >= Some(version) || elements.is_trimmed(id, version, content)
         };
         version <= self.base() || self.elements().is_some_and(covers)
     }

@@ -22,7 +22,7 @@
 
 use std::borrow::Cow;
 
-use super::{MalformedRecord, Record, Register, SIBLINGS, View, put_version, u64_at, version_at};
+use super::{MalformedRecord, Record, Register, SIBLINGS, ValueView, put_version, u64_at, version_at};
 use crate::siblings::{Dot, PLAIN, SiblingSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
@@ -30,9 +30,9 @@ use crate::version::{Hlc, UnixMillis, Version};
 /// cells.
 const CELLS_MAX: usize = 1_024;
 /// Length of the header before the cells.
-const BLOCK_HEAD_BYTES: usize = 6;
+const BLOCK_HEADER_BYTES: usize = 6;
 /// Length of the header before each cell's set.
-const CELL_HEAD_BYTES: usize = 44;
+const CELL_HEADER_BYTES: usize = 44;
 
 /// The newest row of one sibling cell of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub struct LiveSibling<'a> {
     /// The dot of the write that created the value. Its actor is [`PLAIN`] if the write had no context.
     pub dot: Dot,
     pub expiry: Option<UnixMillis>,
-    pub value: View<'a>,
+    pub value: ValueView<'a>,
 }
 
 /// A cell that a builder has collected.
@@ -76,9 +76,9 @@ pub(super) struct StagedSiblings<'a> {
 
 impl StagedSiblings<'_> {
     /// Whether `other`, a row of the same cell, wins the merge: it is newer, or it is a less swept form of
-    /// this row, as for registers (see [`Register::yields_to`]). Values are swept individually, so the form
+    /// this row, as for registers (see [`Register::is_superseded_by`]). Values are swept individually, so the form
     /// with fewer swept values is the earlier one.
-    fn yields_to(&self, other: &StagedSiblings<'_>) -> bool {
+    fn is_superseded_by(&self, other: &StagedSiblings<'_>) -> bool {
         let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept();
         self.version < other.version
             || self.version == other.version && self.set != other.set && swept(self) > swept(other)
@@ -101,7 +101,7 @@ impl SiblingState<'_> {
     pub fn seen(&self) -> crate::siblings::VersionVector {
         let mut seen = self.set.seen().clone();
         if let Some(plain) = self.plain {
-            seen.see(plain);
+            seen.observe(plain);
         }
         seen
     }
@@ -127,7 +127,7 @@ impl Record {
     /// All sibling cells, including those on an older base.
     pub(super) fn all_sibling_cells(&self) -> impl Iterator<Item = SiblingCell<'_>> {
         let block = self.sibling_block().unwrap_or_default();
-        let mut rest = block.get(BLOCK_HEAD_BYTES..).unwrap_or_default();
+        let mut rest = block.get(BLOCK_HEADER_BYTES..).unwrap_or_default();
         std::iter::from_fn(move || {
             let (cell, after) = take_cell(rest)?;
             rest = after;
@@ -136,18 +136,18 @@ impl Record {
     }
 
     /// Number of sibling cells that the record retains.
-    pub(crate) fn kept_sibling_cells(&self) -> usize {
+    pub(crate) fn sibling_cell_count(&self) -> usize {
         self.all_sibling_cells().count()
     }
 
     /// Whether the record retains the sibling cell of `actor`, because the other cells do not supersede it.
-    pub(crate) fn keeps_siblings_of(&self, actor: u64) -> bool {
+    pub(crate) fn has_sibling_cell_of(&self, actor: u64) -> bool {
         self.all_sibling_cells().any(|cell| cell.actor == actor)
     }
 
     /// The join of the sibling cells.
     pub fn sibling_state(&self) -> SiblingState<'_> {
-        let base = self.ghost_base().unwrap_or_else(|| self.sibling_base());
+        let base = self.purge_marker_base().unwrap_or_else(|| self.sibling_base());
         let sets = self.sibling_cells().map(|cell| decoded(&cell));
         let set = sets.reduce(|joined, set| joined.join(&set)).unwrap_or_default();
         SiblingState { base, set, plain: self.plain_dot(base) }
@@ -162,7 +162,7 @@ impl Record {
             .map(|sibling| LiveSibling {
                 dot: sibling.dot,
                 expiry: sibling.expiry,
-                value: View::Bytes(sibling.value),
+                value: ValueView::Bytes(sibling.value),
             })
             .collect();
         if let Some(dot) = state.plain
@@ -182,7 +182,7 @@ impl Record {
         if register != base {
             return None;
         }
-        let counters = self.counting().map(|cell| cell.version.hlc.0);
+        let counters = self.active_counters().map(|cell| cell.version.hlc.0);
         let value = self.register().filter(|register| register.value.is_some()).map(|_| base.hlc.0);
         let changed = self.elements().filter(|elements| elements.has_string()).map(|own| own.newest().hlc.0);
         let event = counters.chain(value).chain(changed).max()?;
@@ -191,15 +191,15 @@ impl Record {
 
     /// The base for new siblings of a dead key that not all replicas have purged yet. It exceeds any version
     /// that those replicas may still return, and is the same on all nodes with the same GC watermark.
-    fn ghost_base(&self) -> Option<Version> {
-        let ghost = self.register().filter(|_| self.is_ghost())?;
-        Some(Version { hlc: Hlc::from_millis(ghost.expiry?.0.saturating_add(1)), node: 0 })
+    fn purge_marker_base(&self) -> Option<Version> {
+        let purge_marker = self.register().filter(|_| self.is_purge_marker())?;
+        Some(Version { hlc: Hlc::from_millis(purge_marker.expiry?.0.saturating_add(1)), node: 0 })
     }
 
     /// Whether a key with siblings has no live value at the GC watermark `gc_watermark`, and no row above it.
-    pub(super) fn siblings_are_dead_at(&self, horizon: Hlc) -> bool {
+    pub(super) fn siblings_are_dead_at(&self, gc_watermark: Hlc) -> bool {
         let state = self.sibling_state();
-        let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= horizon.millis());
+        let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= gc_watermark.millis());
         let plain_is_dead = match state.plain {
             Some(dot) => {
                 state.set.seen().covers(dot)
@@ -208,7 +208,7 @@ impl Record {
             None => true,
         };
         plain_is_dead
-            && self.newest_version().hlc <= horizon
+            && self.newest_version().hlc <= gc_watermark
             && state.set.siblings().iter().all(|sibling| has_expired(sibling.expiry))
     }
 
@@ -230,9 +230,9 @@ impl Record {
     /// Validates everything about the sibling cells that the accessors rely on.
     pub(super) fn check_siblings(&self) -> Result<(), MalformedRecord> {
         let block = self.sibling_block().ok_or(MalformedRecord)?;
-        let count = block.get(4..BLOCK_HEAD_BYTES).and_then(|b| b.try_into().ok()).map(u16::from_le_bytes);
+        let count = block.get(4..BLOCK_HEADER_BYTES).and_then(|b| b.try_into().ok()).map(u16::from_le_bytes);
         let count = usize::from(count.ok_or(MalformedRecord)?);
-        let mut rest = block.get(BLOCK_HEAD_BYTES..).ok_or(MalformedRecord)?;
+        let mut rest = block.get(BLOCK_HEADER_BYTES..).ok_or(MalformedRecord)?;
         if count == 0 || count > CELLS_MAX {
             return Err(MalformedRecord);
         }
@@ -270,7 +270,7 @@ impl<'a> super::RecordBuilder<'a> {
         let staged = StagedSiblings { actor, version, base, set };
         match self.siblings.binary_search_by_key(&actor, |cell| cell.actor) {
             Ok(at) => {
-                if let Some(own) = self.siblings.get_mut(at).filter(|own| own.yields_to(&staged)) {
+                if let Some(own) = self.siblings.get_mut(at).filter(|own| own.is_superseded_by(&staged)) {
                     *own = staged;
                 }
             }
@@ -280,7 +280,7 @@ impl<'a> super::RecordBuilder<'a> {
 }
 
 /// The cells that a record with `register` retains.
-pub(super) fn settled<'b>(
+pub(super) fn retained_cells<'b>(
     register: Option<Register<'_>>,
     staged: &'b [StagedSiblings<'_>],
 ) -> Vec<SiblingCell<'b>> {
@@ -294,14 +294,15 @@ pub(super) fn settled<'b>(
     if cells.len() < 2 {
         return cells;
     }
-    let is_void = |cell: &SiblingCell<'_>| {
+    let is_superseded = |cell: &SiblingCell<'_>| {
         let mut others = cells.iter().filter(|other| other.actor != cell.actor && other.base == base);
         cell.base == base && others.any(|other| dominates(other, cell))
     };
-    let mut settled: Vec<SiblingCell<'b>> = cells.iter().filter(|cell| !is_void(cell)).copied().collect();
+    let mut retained_cells: Vec<SiblingCell<'b>> =
+        cells.iter().filter(|cell| !is_superseded(cell)).copied().collect();
     // A safety limit. This many actors with mutually concurrent writes do not occur in practice.
-    settled.truncate(CELLS_MAX);
-    settled
+    retained_cells.truncate(CELLS_MAX);
+    retained_cells
 }
 
 /// Appends the block of `cells`; nothing if there are none.
@@ -309,7 +310,7 @@ pub(super) fn put_cells(out: &mut Vec<u8>, cells: &[SiblingCell<'_>]) {
     if cells.is_empty() {
         return;
     }
-    let bytes = 2 + cells.iter().map(|cell| CELL_HEAD_BYTES + cell.set.len()).sum::<usize>();
+    let bytes = 2 + cells.iter().map(|cell| CELL_HEADER_BYTES + cell.set.len()).sum::<usize>();
     put_length(out, bytes);
     let count = u16::try_from(cells.len()).unwrap_or(u16::MAX);
     out.extend_from_slice(&count.to_le_bytes());
@@ -337,9 +338,9 @@ fn decoded<'a>(cell: &SiblingCell<'a>) -> SiblingSet<'a> {
 fn take_cell(bytes: &[u8]) -> Option<(SiblingCell<'_>, &[u8])> {
     let actor = u64_at(bytes, 0)?;
     let (version, base) = (version_at(bytes, 8)?, version_at(bytes, 24)?);
-    let length: [u8; 4] = bytes.get(40..CELL_HEAD_BYTES)?.try_into().ok()?;
+    let length: [u8; 4] = bytes.get(40..CELL_HEADER_BYTES)?.try_into().ok()?;
     let length = usize::try_from(u32::from_le_bytes(length)).ok()?;
-    let (set, rest) = bytes.get(CELL_HEAD_BYTES..)?.split_at_checked(length)?;
+    let (set, rest) = bytes.get(CELL_HEADER_BYTES..)?.split_at_checked(length)?;
     Some((SiblingCell { actor, version, base, set }, rest))
 }
 

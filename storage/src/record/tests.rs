@@ -1,7 +1,7 @@
 //! Tests of record views, merges and decoding.
 
 use super::*;
-use crate::elements::{Patch, Place};
+use crate::elements::{ElementId, Patch};
 use crate::hyperloglog::HyperLogLog;
 use crate::key::KeyRef;
 use crate::siblings::{Dot, PLAIN, Sibling, SiblingSet, VersionVector};
@@ -25,98 +25,98 @@ fn counter(actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'static> {
 #[test]
 fn register_round_trips_with_and_without_expiry() {
     for (expiry, value) in [(None, Some(&b"v"[..])), (Some(UnixMillis(2_000)), Some(b"")), (None, None)] {
-        let record = Record::of_register(version(5), expiry, value);
+        let record = Record::from_register(version(5), expiry, value);
         let decoded = Record::decode(record.encoded()).unwrap();
-        assert_eq!(decoded.register(), Some(Register { version: version(5), expiry, value, form: None }));
-        assert_eq!(decoded.view(NOW), value.map(View::Bytes));
+        assert_eq!(decoded.register(), Some(Register { version: version(5), expiry, value, encoding: None }));
+        assert_eq!(decoded.view(NOW), value.map(ValueView::Bytes));
     }
 }
 
 #[test]
-fn a_record_keeps_the_form_of_its_string() {
+fn a_record_preserves_the_string_encoding() {
     let key = KeyRef::new(0, b"k");
-    let row = |form| {
-        let body = Body::string(b"17", form);
+    let row = |encoding| {
+        let body = Body::string(b"17", encoding);
         Row { key, cell: Cell::Register, version: version(5), expiry: Some(UnixMillis(2_000)), body }
     };
-    for form in [None, Some(Form::Text), Some(Form::Raw)] {
-        let record = Record::of_row(&row(form));
+    for encoding in [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)] {
+        let record = Record::from_row(&row(encoding));
         assert_eq!(Record::decode(record.encoded()), Ok(record.clone()));
-        assert_eq!((record.form(NOW), record.form(UnixMillis(2_000))), (form, None));
-        assert_eq!(record.rows(key).collect::<Vec<_>>(), [row(form)]);
-        let counted = record.merge(&Record::of_row(&counter(1, 6, version(5), 3)));
-        assert_eq!((counted.view(NOW), counted.form(NOW)), (Some(View::Integer(20)), None));
+        assert_eq!((record.encoding(NOW), record.encoding(UnixMillis(2_000))), (encoding, None));
+        assert_eq!(record.rows(key).collect::<Vec<_>>(), [row(encoding)]);
+        let incremented = record.merge(&Record::from_row(&counter(1, 6, version(5), 3)));
+        assert_eq!((incremented.view(NOW), incremented.encoding(NOW)), (Some(ValueView::Integer(20)), None));
     }
 }
 
 #[test]
-fn expired_register_is_not_seen() {
-    let record = Record::of_register(version(5), Some(UnixMillis(1_000)), Some(b"v"));
-    assert_eq!(record.view(UnixMillis(999)), Some(View::Bytes(b"v")));
+fn an_expired_register_is_invisible() {
+    let record = Record::from_register(version(5), Some(UnixMillis(1_000)), Some(b"v"));
+    assert_eq!(record.view(UnixMillis(999)), Some(ValueView::Bytes(b"v")));
     assert_eq!(record.view(NOW), None);
     assert_eq!(record.expiry(NOW), None);
 }
 
 #[test]
-fn a_swept_row_is_dead_to_every_reader_and_gives_way_to_its_value() {
+fn a_swept_row_is_invisible_and_loses_merges_to_its_unswept_form() {
     let (at, value) = (Some(UnixMillis(2_000)), Some(&b"10"[..]));
-    let [whole, swept] = [value, None].map(|value| Record::of_register(version(5), at, value));
+    let [unswept, swept] = [value, None].map(|value| Record::from_register(version(5), at, value));
     assert_eq!(Record::decode(swept.encoded()).unwrap(), swept);
-    assert!(swept.register().unwrap().is_swept() && !whole.register().unwrap().is_swept());
-    assert_eq!(swept.digest(), whole.digest());
-    assert_eq!(swept.state_digest(Version::ZERO), whole.state_digest(Version::ZERO));
+    assert!(swept.register().unwrap().is_swept() && !unswept.register().unwrap().is_swept());
+    assert_eq!(swept.digest(), unswept.digest());
+    assert_eq!(swept.state_digest(Version::ZERO), unswept.state_digest(Version::ZERO));
     for now in [1_999, 2_000] {
         assert_eq!(swept.view(UnixMillis(now)), None);
         assert_eq!(swept.expiry(UnixMillis(now)), None);
     }
-    assert_eq!([whole.merge(&swept), swept.merge(&whole)], [whole.clone(), whole.clone()]);
+    assert_eq!([unswept.merge(&swept), swept.merge(&unswept)], [unswept.clone(), unswept.clone()]);
     // Repair sends nothing in either direction.
     let key = KeyRef::new(0, b"k");
-    assert_eq!(whole.rows_missing_in(&swept, key).count() + swept.rows_missing_in(&whole, key).count(), 0);
-    let later = Record::of_register(version(6), None, None);
-    assert_eq!([whole.merge(&later), later.merge(&swept)], [later.clone(), later.clone()]);
+    assert_eq!(
+        unswept.rows_missing_in(&swept, key).count() + swept.rows_missing_in(&unswept, key).count(),
+        0
+    );
+    let later = Record::from_register(version(6), None, None);
+    assert_eq!([unswept.merge(&later), later.merge(&swept)], [later.clone(), later.clone()]);
     // Counters based on the register expired with it.
-    let counted = swept.merge(&Record::of_row(&counter(1, 6, version(5), 3)));
-    assert_eq!([1_999, 2_000].map(|now| counted.view(UnixMillis(now))), [None, None]);
+    let incremented = swept.merge(&Record::from_row(&counter(1, 6, version(5), 3)));
+    assert_eq!([1_999, 2_000].map(|now| incremented.view(UnixMillis(now))), [None, None]);
     assert!(!later.register().unwrap().is_swept());
 }
 
 #[test]
 fn counters_of_two_actors_add_up_on_their_base_only() {
-    let base = Record::of_register(version(5), None, Some(b"10"));
-    let record = base.merge(&Record::of_row(&counter(1, 6, version(5), 3))).merge(&Record::of_row(&counter(
-        2,
-        6,
-        version(5),
-        4,
-    )));
-    assert_eq!(record.view(NOW), Some(View::Integer(17)));
-    let reset = record.merge(&Record::of_register(version(9), None, Some(b"1")));
-    assert_eq!(reset.view(NOW), Some(View::Bytes(b"1")));
+    let base = Record::from_register(version(5), None, Some(b"10"));
+    let record = base
+        .merge(&Record::from_row(&counter(1, 6, version(5), 3)))
+        .merge(&Record::from_row(&counter(2, 6, version(5), 4)));
+    assert_eq!(record.view(NOW), Some(ValueView::Integer(17)));
+    let reset = record.merge(&Record::from_register(version(9), None, Some(b"1")));
+    assert_eq!(reset.view(NOW), Some(ValueView::Bytes(b"1")));
 }
 
 #[test]
-fn counter_without_register_exists_and_dies_with_a_tombstone() {
-    let record = Record::of_row(&counter(1, 6, Version::ZERO, 3));
-    assert_eq!(record.view(NOW), Some(View::Integer(3)));
-    let deleted = record.merge(&Record::of_register(version(7), None, None));
+fn a_counter_without_a_register_exists_until_a_tombstone_deletes_it() {
+    let record = Record::from_row(&counter(1, 6, Version::ZERO, 3));
+    assert_eq!(record.view(NOW), Some(ValueView::Integer(3)));
+    let deleted = record.merge(&Record::from_register(version(7), None, None));
     assert_eq!(deleted.view(NOW), None);
 }
 
 #[test]
-fn horizon_hides_older_rows_and_keeps_newer_ones() {
-    let old = Record::of_register(version(5), None, Some(b"v"));
-    assert_eq!(old.under_horizon(version(5)).view(NOW), None);
-    assert_eq!(old.under_horizon(version(4)).view(NOW), Some(View::Bytes(b"v")));
-    assert_eq!(Record::ABSENT.under_horizon(version(4)).base(), version(4));
-    assert!(Record::ABSENT.under_horizon(Version::ZERO).is_absent());
+fn a_flush_version_hides_older_rows_and_keeps_newer_ones() {
+    let old = Record::from_register(version(5), None, Some(b"v"));
+    assert_eq!(old.apply_flush_version(version(5)).view(NOW), None);
+    assert_eq!(old.apply_flush_version(version(4)).view(NOW), Some(ValueView::Bytes(b"v")));
+    assert_eq!(Record::ABSENT.apply_flush_version(version(4)).base(), version(4));
+    assert!(Record::ABSENT.apply_flush_version(Version::ZERO).is_absent());
 }
 
 #[test]
 fn missing_rows_are_exactly_the_newer_ones() {
     let key = KeyRef::new(0, b"k");
-    let old = Record::of_register(version(5), None, Some(b"v"));
-    let new = Record::of_register(version(6), None, Some(b"w")).merge(&Record::of_row(&counter(
+    let old = Record::from_register(version(5), None, Some(b"v"));
+    let new = Record::from_register(version(6), None, Some(b"w")).merge(&Record::from_row(&counter(
         1,
         6,
         version(6),
@@ -128,20 +128,20 @@ fn missing_rows_are_exactly_the_newer_ones() {
 }
 
 #[test]
-fn void_counters_count_neither_in_digests_nor_in_repairs() {
+fn superseded_counters_affect_neither_digests_nor_repairs() {
     let key = KeyRef::new(0, b"k");
-    let register = Record::of_register(version(5), None, Some(b"v"));
-    let voided = register.merge(&Record::of_row(&counter(1, 4, version(3), 3)));
-    assert_eq!(voided.digest(), register.digest());
-    assert_eq!(voided.rows_missing_in(&register, key).count(), 0);
-    let ahead = register.merge(&Record::of_row(&counter(1, 7, version(6), 3)));
+    let register = Record::from_register(version(5), None, Some(b"v"));
+    let with_superseded = register.merge(&Record::from_row(&counter(1, 4, version(3), 3)));
+    assert_eq!(with_superseded.digest(), register.digest());
+    assert_eq!(with_superseded.rows_missing_in(&register, key).count(), 0);
+    let ahead = register.merge(&Record::from_row(&counter(1, 7, version(6), 3)));
     assert_ne!(ahead.digest(), register.digest(), "the counter's base register may still arrive");
     assert_eq!(ahead.rows_missing_in(&register, key).count(), 1);
 }
 
 #[test]
-fn decoding_refuses_damage_without_panicking() {
-    let record = Record::of_register(version(5), None, Some(b"value")).merge(&Record::of_row(&counter(
+fn decoding_rejects_corrupt_records_without_panicking() {
+    let record = Record::from_register(version(5), None, Some(b"value")).merge(&Record::from_row(&counter(
         1,
         6,
         version(5),
@@ -151,7 +151,7 @@ fn decoding_refuses_damage_without_panicking() {
     for end in 1..66 {
         assert_eq!(Record::decode(&good[..end]), Err(MalformedRecord), "cut at {end}");
     }
-    let [text, both] = [1 << FORM_SHIFT, 3 << FORM_SHIFT];
+    let [text, both] = [1 << ENCODING_SHIFT, 3 << ENCODING_SHIFT];
     for flags in [0xff, TOMBSTONE, EXPIRY, REGISTER | TOMBSTONE | EXPIRY, REGISTER | both, text] {
         let mut bad = good.to_vec();
         bad[0] = flags;
@@ -174,7 +174,7 @@ fn integers_parse_as_in_redis() {
 fn siblings(actor: u64, hlc: u64, base: Version, seen: &[(u64, u64)], value: &'static [u8]) -> Row<'static> {
     let mut set = SiblingSet::default();
     let mut context = VersionVector::default();
-    seen.iter().for_each(|&(actor, event)| context.see(Dot { event, actor }));
+    seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
     set.discard(&context);
     set.put(Sibling::new(Dot { event: hlc, actor }, None, value));
     let mut bytes = Vec::new();
@@ -189,52 +189,59 @@ fn siblings(actor: u64, hlc: u64, base: Version, seen: &[(u64, u64)], value: &'s
     }
 }
 
-fn of_rows(rows: &[Row<'_>]) -> Record {
-    rows.iter().fold(Record::ABSENT, |record, row| record.merge(&Record::of_row(row)))
+fn from_rows(rows: &[Row<'_>]) -> Record {
+    rows.iter().fold(Record::ABSENT, |record, row| record.merge(&Record::from_row(row)))
 }
 
 #[test]
-fn a_record_keeps_only_cells_that_say_something() {
+fn a_record_drops_redundant_sibling_cells() {
     let base = version(5);
-    let register = Record::of_register(base, None, Some(b"plain"));
+    let register = Record::from_register(base, None, Some(b"plain"));
     let [first, second] = [siblings(1, 6, base, &[], b"a"), siblings(2, 7, base, &[], b"b")];
-    let concurrent = register.merge(&of_rows(&[first, second]));
+    let concurrent = register.merge(&from_rows(&[first, second]));
     assert_eq!(concurrent.sibling_cells().count(), 2);
     assert_eq!(concurrent.siblings(NOW).len(), 3);
     let both = siblings(2, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], b"both");
-    let merged = concurrent.merge(&Record::of_row(&both));
+    let merged = concurrent.merge(&Record::from_row(&both));
     assert_eq!(merged.sibling_cells().count(), 1);
-    assert_eq!(merged.view(NOW), Some(View::Bytes(b"both")));
+    assert_eq!(merged.view(NOW), Some(ValueView::Bytes(b"both")));
     let key = KeyRef::new(0, b"k");
     assert!(merged.covers(&first) && !concurrent.covers(&both));
     assert_eq!(concurrent.rows_missing_in(&merged, key).count(), 0);
     assert_eq!(merged.rows_missing_in(&concurrent, key).collect::<Vec<_>>(), [both]);
-    assert_eq!(merged.digest(), register.merge(&Record::of_row(&both)).digest());
-    let replaced = merged.merge(&Record::of_register(version(9), None, None));
+    assert_eq!(merged.digest(), register.merge(&Record::from_row(&both)).digest());
+    let replaced = merged.merge(&Record::from_register(version(9), None, None));
     assert!(replaced.is_plain() && replaced.view(NOW).is_none());
-    assert_eq!(merged.under_horizon(version(6)).view(NOW), None, "siblings based on a flushed register are superseded");
+    assert_eq!(
+        merged.apply_flush_version(version(6)).view(NOW),
+        None,
+        "siblings based on a flushed register are superseded"
+    );
 }
 
 #[test]
-fn of_cells_that_know_the_same_the_newer_row_stays_everywhere() {
+fn the_newer_of_two_equivalent_sibling_cells_wins_on_every_replica() {
     let seen = [(1, 4), (2, 4)];
     let emptied = |actor: u64, hlc: u64| {
         let mut only = SiblingSet::default();
         let mut context = VersionVector::default();
-        seen.iter().for_each(|&(actor, event)| context.see(Dot { event, actor }));
+        seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
         only.discard(&context);
         let mut bytes = Vec::new();
         only.encode(&mut bytes);
         let body = Body::Siblings { base: Version::ZERO, set: Vec::leak(bytes) };
         Row { body, ..siblings(actor, hlc, Version::ZERO, &[], b"") }
     };
-    let [older, newer] = [Record::of_row(&emptied(2, 6)), Record::of_row(&emptied(1, 7))];
+    let [older, newer] = [Record::from_row(&emptied(2, 6)), Record::from_row(&emptied(1, 7))];
     assert_eq!(older.merge(&newer), newer);
     assert_eq!(newer.merge(&older), newer);
     let key = KeyRef::new(0, b"k");
     assert_eq!(newer.rows_missing_in(&older, key).count(), 1, "otherwise the digests would never converge");
     assert_eq!(older.rows_missing_in(&newer, key).count(), 0);
-    assert!(newer.view(NOW).is_none() && !newer.is_absent(), "the causal history remains after the last value is deleted");
+    assert!(
+        newer.view(NOW).is_none() && !newer.is_absent(),
+        "the causal history remains after the last value is deleted"
+    );
 }
 
 #[test]
@@ -247,32 +254,32 @@ fn the_newest_sibling_is_the_plain_view_until_it_expires() {
     set.encode(&mut bytes);
     let body = Body::Siblings { base: Version::ZERO, set: &bytes };
     let row = Row { body, ..siblings(1, 8, Version::ZERO, &[], b"") };
-    let record = Record::of_row(&row);
-    assert_eq!(record.view(NOW), Some(View::Bytes(b"later")));
+    let record = Record::from_row(&row);
+    assert_eq!(record.view(NOW), Some(ValueView::Bytes(b"later")));
     assert_eq!(record.expiry(NOW), Some(UnixMillis(9_000)));
-    assert_eq!(record.view(UnixMillis(9_000)), Some(View::Bytes(b"oldest")));
+    assert_eq!(record.view(UnixMillis(9_000)), Some(ValueView::Bytes(b"oldest")));
     assert_eq!(record.expiry(UnixMillis(9_000)), None);
 }
 
 #[test]
-fn counters_beside_siblings_are_the_plain_value() {
-    let counted = Record::of_row(&counter(1, 6, Version::ZERO, 3));
+fn a_counter_appears_as_the_sibling_without_a_context() {
+    let incremented = Record::from_row(&counter(1, 6, Version::ZERO, 3));
     let written = siblings(2, 7, Version::ZERO, &[], b"text");
-    let record = counted.merge(&Record::of_row(&written));
-    let values: Vec<View<'_>> = record.siblings(NOW).iter().map(|sibling| sibling.value).collect();
-    assert_eq!(values, [View::Bytes(b"text"), View::Integer(3)]);
+    let record = incremented.merge(&Record::from_row(&written));
+    let values: Vec<ValueView<'_>> = record.siblings(NOW).iter().map(|sibling| sibling.value).collect();
+    assert_eq!(values, [ValueView::Bytes(b"text"), ValueView::Integer(3)]);
     assert_eq!(record.sibling_state().seen().of(PLAIN), 6);
     let replaced = siblings(2, 8, Version::ZERO, &[(PLAIN, 6), (2, 7)], b"new");
-    let record = record.merge(&Record::of_row(&replaced));
+    let record = record.merge(&Record::from_row(&replaced));
     assert_eq!(record.siblings(NOW).len(), 1);
-    let counted_on = record.merge(&Record::of_row(&counter(1, 9, Version::ZERO, 4)));
-    assert_eq!(counted_on.siblings(NOW).len(), 2, "an increment that the context had not seen");
+    let incremented_again = record.merge(&Record::from_row(&counter(1, 9, Version::ZERO, 4)));
+    assert_eq!(incremented_again.siblings(NOW).len(), 2, "an increment that the context had not seen");
 }
 
 #[test]
-fn damaged_sibling_cells_are_refused_without_panicking() {
+fn corrupt_sibling_cells_are_rejected_without_panicking() {
     let rows = [siblings(1, 6, version(5), &[], b"a"), siblings(2, 7, version(5), &[], b"bc")];
-    let record = of_rows(&rows).merge(&Record::of_register(version(5), None, Some(b"value")));
+    let record = from_rows(&rows).merge(&Record::from_register(version(5), None, Some(b"value")));
     let good = record.encoded();
     assert_eq!(Record::decode(good), Ok(record.clone()));
     for end in 1..good.len() - b"value".len() {
@@ -292,12 +299,12 @@ fn damaged_sibling_cells_are_refused_without_panicking() {
 }
 
 #[test]
-fn what_was_added_to_a_hyperloglog_is_not_dead_without_a_string() {
+fn a_hyperloglog_without_a_register_value_is_live() {
     let mut patch = Patch::default();
-    patch.put(Place::sketch(1), b"", &HyperLogLog::default().into_string());
+    patch.put(ElementId::sketch(1), b"", &HyperLogLog::default().into_string());
     let patch = patch.into_bytes();
     let added = |hlc| {
-        Record::of_row(&Row {
+        Record::from_row(&Row {
             key: KeyRef::new(0, b"k"),
             cell: Cell::Patch,
             version: version(hlc),
@@ -305,29 +312,31 @@ fn what_was_added_to_a_hyperloglog_is_not_dead_without_a_string() {
             body: Body::Value(&patch),
         })
     };
-    let deleted = Record::of_register(version(5), None, None);
+    let deleted = Record::from_register(version(5), None, None);
     for record in [added(6), added(6).merge(&deleted)] {
         assert!(record.is_live(NOW) && !record.is_dead_at(Hlc(99)), "{record:?}");
         assert_eq!(record.view(NOW).is_some(), record.is_live(NOW));
     }
     assert!(added(4).merge(&deleted).is_dead_at(Hlc(99)));
-    let expired = Record::of_register(version(5), Some(NOW), Some(b"v")).merge(&added(6));
+    let expired = Record::from_register(version(5), Some(NOW), Some(b"v")).merge(&added(6));
     assert!(!expired.is_live(NOW) && expired.view(NOW).is_none());
 }
 
 #[test]
-fn a_chunk_beyond_any_string_is_refused() {
-    let is_taken = |place| {
+fn a_chunk_beyond_the_maximum_string_length_is_rejected() {
+    let is_accepted = |id| {
         let mut patch = Patch::default();
-        patch.put(place, b"", b"x");
+        patch.put(id, b"", b"x");
         Patch::read(&patch.into_bytes(), version(1)).is_some()
     };
-    assert!(is_taken(Place::chunk((2 << 30) / crate::CHUNK_BYTES)) && is_taken(Place::REWRITTEN));
-    assert!(!is_taken(Place::chunk(1 << 20)) && !is_taken(Place::chunk(usize::MAX)));
+    assert!(
+        is_accepted(ElementId::chunk((2 << 30) / crate::CHUNK_BYTES)) && is_accepted(ElementId::REWRITTEN)
+    );
+    assert!(!is_accepted(ElementId::chunk(1 << 20)) && !is_accepted(ElementId::chunk(usize::MAX)));
 }
 
 #[test]
-fn a_ghost_may_have_any_expiry() {
-    let ghost = Record::of_register(Version::ZERO, Some(UnixMillis(u64::MAX)), None);
-    assert!(ghost.is_ghost() && ghost.sibling_state().base > Version::ZERO);
+fn a_purge_marker_may_have_any_expiry() {
+    let purge_marker = Record::from_register(Version::ZERO, Some(UnixMillis(u64::MAX)), None);
+    assert!(purge_marker.is_purge_marker() && purge_marker.sibling_state().base > Version::ZERO);
 }

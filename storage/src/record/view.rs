@@ -4,28 +4,28 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::{Collection, CounterCell, Record};
-use crate::elements::{Elements, Kind, Text};
-use crate::row::Form;
+use crate::elements::{ChunkedString, ElementKind, Elements};
+use crate::row::StringEncoding;
 use crate::version::{UnixMillis, Version};
 
 /// The client-visible value of a live key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum View<'a> {
+pub enum ValueView<'a> {
     /// A plain string.
     Bytes(&'a [u8]),
     /// An integer register plus its counter cells, or counter cells alone.
     Integer(i64),
     /// A collection of this kind: its [elements](Record::elements).
-    Elements(Kind),
+    Elements(ElementKind),
 }
 
-impl<'a> View<'a> {
+impl<'a> ValueView<'a> {
     /// The string a client sees, an integer as decimal text; `None` for a collection.
     pub fn text(self) -> Option<Cow<'a, [u8]>> {
         match self {
-            View::Bytes(bytes) => Some(Cow::Borrowed(bytes)),
-            View::Integer(number) => Some(Cow::Owned(number.to_string().into_bytes())),
-            View::Elements(_) => None,
+            ValueView::Bytes(bytes) => Some(Cow::Borrowed(bytes)),
+            ValueView::Integer(number) => Some(Cow::Owned(number.to_string().into_bytes())),
+            ValueView::Elements(_) => None,
         }
     }
 }
@@ -33,43 +33,51 @@ impl<'a> View<'a> {
 impl Record {
     /// The value that a client sees at `now`, or `None` if the key does not exist. With several siblings, the
     /// newest.
-    pub fn view(&self, now: UnixMillis) -> Option<View<'_>> {
+    pub fn view(&self, now: UnixMillis) -> Option<ValueView<'_>> {
         let string = if self.has_sibling_cells() {
             self.siblings(now).first().map(|sibling| sibling.value)
         } else {
             self.plain_view(now)
         };
-        string.or_else(|| self.shown_kind(now).map(View::Elements))
+        string.or_else(|| self.unexpired_kind(now).map(ValueView::Elements))
     }
 
     /// Whether the key exists at `now`. Equivalent to having a [view](Record::view), which can be slow to
     /// assemble.
     pub fn is_live(&self, now: UnixMillis) -> bool {
-        self.life(Version::ZERO).is_left_at(now)
+        self.effective_expiry(Version::ZERO).is_live_at(now)
     }
 
     /// The key's collection type at `now`; `None` if the key is a string or does not exist.
-    pub fn kind(&self, now: UnixMillis) -> Option<Kind> {
+    pub fn kind(&self, now: UnixMillis) -> Option<ElementKind> {
         // Most keys have no elements.
         self.elements()?;
-        if self.string_life(Version::ZERO).is_left_at(now) { None } else { self.shown_kind(now) }
+        if self.effective_string_expiry(Version::ZERO).is_live_at(now) {
+            None
+        } else {
+            self.unexpired_kind(now)
+        }
     }
 
     /// The key's string at `now`, if it has no siblings, counters or HyperLogLog additions.
-    pub fn text(&self, now: UnixMillis) -> Option<Text<'_>> {
-        let is_sum = self.has_counters() || self.elements().is_some_and(|own| own.len(Kind::Sketch) > 0);
-        if self.has_sibling_cells() || is_sum || !self.has_string() || self.has_expired(now) {
+    pub fn text(&self, now: UnixMillis) -> Option<ChunkedString<'_>> {
+        let is_composite =
+            self.has_counters() || self.elements().is_some_and(|own| own.len(ElementKind::Sketch) > 0);
+        if self.has_sibling_cells() || is_composite || !self.has_string() || self.has_expired(now) {
             return None;
         }
         let value = self.register().and_then(|register| register.value).unwrap_or_default();
-        Some(self.elements().map_or_else(|| Text::from(value), |elements| Text::of(value, elements)))
+        Some(
+            self.elements()
+                .map_or_else(|| ChunkedString::from(value), |elements| ChunkedString::new(value, elements)),
+        )
     }
 
     /// The memory that the record takes once its string is assembled, in bytes. That exceeds [`Record::bytes`] for a
     /// sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {
-        let chunked = self.elements().filter(|elements| elements.len(Kind::Chunk) > 0);
-        self.bytes().max(chunked.map_or(0, |elements| Text::of(&[], elements).len()))
+        let chunked = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
+        self.bytes().max(chunked.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
     }
 
     /// Returns an equal record. For a sparse string, it no longer shares the assembled string that
@@ -109,15 +117,15 @@ impl Record {
 
     /// Whether the key still has rows, but ceased to exist without a tombstone: it expired, or its last
     /// sibling is gone.
-    pub fn has_remains(&self, now: UnixMillis) -> bool {
+    pub fn has_implicitly_deleted_rows(&self, now: UnixMillis) -> bool {
         self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
     }
 
     /// Whether this replica swept the value although another had extended its expiry. Repair must then
     /// restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
-        let is_prolonged = |elements: &Elements| elements.deadline().is_some() && !elements.is_rewritten();
-        self.elements().is_some_and(is_prolonged)
+        let is_extended = |elements: &Elements| elements.deadline().is_some() && !elements.is_rewritten();
+        self.elements().is_some_and(is_extended)
             && self.register().is_some_and(|register| register.is_swept())
     }
 
@@ -134,7 +142,7 @@ impl Record {
     }
 
     /// The collection's type if it has not expired, regardless of whether a string hides it.
-    fn shown_kind(&self, now: UnixMillis) -> Option<Kind> {
+    fn unexpired_kind(&self, now: UnixMillis) -> Option<ElementKind> {
         let elements = self.elements().filter(|elements| elements.expiry().is_none_or(|at| at > now))?;
         elements.kind()
     }
@@ -142,14 +150,20 @@ impl Record {
     /// The counter cells that contribute to the value: those based on the newest register row (or on its
     /// absence, or on its tombstone). Excludes cells from before an expired key was
     /// [recreated](crate::ElementId::REWRITTEN).
-    pub fn counting(&self) -> impl Iterator<Item = CounterCell> + '_ {
-        self.counting_above(Version::ZERO)
+    pub fn active_counters(&self) -> impl Iterator<Item = CounterCell> + '_ {
+        self.active_counters_above(Version::ZERO)
     }
 
-    /// Like [`Record::counting`], under the flush version `flush_version`.
-    pub(super) fn counting_above(&self, horizon: Version) -> impl Iterator<Item = CounterCell> + '_ {
-        let base = self.base().max(horizon);
-        let since = self.elements().and_then(Elements::rewritten_at).map_or(horizon, |at| at.max(horizon));
+    /// Like [`Record::active_counters`], under the flush version `flush_version`.
+    pub(super) fn active_counters_above(
+        &self,
+        flush_version: Version,
+    ) -> impl Iterator<Item = CounterCell> + '_ {
+        let base = self.base().max(flush_version);
+        let since = self
+            .elements()
+            .and_then(Elements::rewritten_at)
+            .map_or(flush_version, |at| at.max(flush_version));
         self.counters().filter(move |cell| cell.base == base && cell.version > since)
     }
 
@@ -157,31 +171,31 @@ impl Record {
     ///
     /// A register that counters are based on is normally an integer. If it is not, its bytes win and the
     /// counters are ignored.
-    pub(super) fn plain_view(&self, now: UnixMillis) -> Option<View<'_>> {
+    pub(super) fn plain_view(&self, now: UnixMillis) -> Option<ValueView<'_>> {
         if self.has_expired(now) {
             return None;
         }
         let value = self.string();
         if !self.has_counters() {
-            return value.map(View::Bytes);
+            return value.map(ValueView::Bytes);
         }
-        let Some(sum) = self.counting().map(|cell| cell.sum).reduce(i64::wrapping_add) else {
-            return value.map(View::Bytes);
+        let Some(sum) = self.active_counters().map(|cell| cell.sum).reduce(i64::wrapping_add) else {
+            return value.map(ValueView::Bytes);
         };
         match value {
-            None => Some(View::Integer(sum)),
+            None => Some(ValueView::Integer(sum)),
             Some(bytes) => match parse_integer(bytes) {
-                Some(start) => Some(View::Integer(start.wrapping_add(sum))),
-                None => Some(View::Bytes(bytes)),
+                Some(start) => Some(ValueView::Integer(start.wrapping_add(sum))),
+                None => Some(ValueView::Bytes(bytes)),
             },
         }
     }
 
     /// The string encoding of the value that [`Record::view`] returns, if it cannot be inferred from the value.
-    pub fn form(&self, now: UnixMillis) -> Option<Form> {
-        let form = self.register()?.form?;
-        let is_shown = !self.has_sibling_cells() && matches!(self.view(now), Some(View::Bytes(_)));
-        is_shown.then_some(form)
+    pub fn encoding(&self, now: UnixMillis) -> Option<StringEncoding> {
+        let encoding = self.register()?.encoding?;
+        let is_visible = !self.has_sibling_cells() && matches!(self.view(now), Some(ValueView::Bytes(_)));
+        is_visible.then_some(encoding)
     }
 
     /// The key's expiry, if it is live at `now` and has one. With several siblings, the expiry of the newest.

@@ -22,7 +22,7 @@ enum Step {
     /// A replica merges another replica's state.
     Sync { from: usize, to: usize },
     /// A replica loses its state and continues as a new actor.
-    Lose { replica: usize },
+    LoseState { replica: usize },
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -33,7 +33,7 @@ fn any_step() -> impl Strategy<Value = Step> {
             .prop_map(|(client, replica, is_blind)| Step::Put { client, replica, is_blind }),
         1 => (client, replica.clone()).prop_map(|(client, replica)| Step::Delete { client, replica }),
         4 => (replica.clone(), replica.clone()).prop_map(|(from, to)| Step::Sync { from, to }),
-        1 => replica.prop_map(|replica| Step::Lose { replica }),
+        1 => replica.prop_map(|replica| Step::LoseState { replica }),
     ]
 }
 
@@ -109,7 +109,7 @@ impl World {
                 let other = self.histories[from].clone();
                 self.histories[to].join(&other);
             }
-            Step::Lose { replica } => {
+            Step::LoseState { replica } => {
                 self.sets[replica] = SiblingSet::default();
                 self.histories[replica] = History::default();
                 self.actors[replica] += REPLICAS as u64;
@@ -128,13 +128,13 @@ impl World {
         self.next += 1;
     }
 
-    fn agrees(&self) {
+    fn check_against_model(&self) {
         for (replica, (set, history)) in self.sets.iter().zip(&self.histories).enumerate() {
-            let held: BTreeSet<u64> =
+            let values: BTreeSet<u64> =
                 set.siblings().iter().map(|s| u64::from_be_bytes(s.value.try_into().unwrap())).collect();
             let maxima: BTreeSet<u64> =
                 history.maxima().into_iter().filter(|write| !self.deletions.contains(write)).collect();
-            assert_eq!(held, maxima, "replica {replica}: {set:?}");
+            assert_eq!(values, maxima, "replica {replica}: {set:?}");
             assert!(set.siblings().iter().all(|sibling| set.seen().covers(sibling.dot)));
         }
     }
@@ -148,7 +148,7 @@ proptest! {
         let mut world = World::new();
         for step in steps {
             world.step(step);
-            world.agrees();
+            world.check_against_model();
         }
     }
 
@@ -170,45 +170,45 @@ proptest! {
     }
 
     #[test]
-    fn sweeping_changes_no_law_and_not_which_set_descends_from_which(
+    fn sweeping_preserves_the_join_laws_and_the_causal_order(
         steps in prop::collection::vec(any_step(), 1..60),
         expiries in prop::collection::vec(0..4u64, 1..20),
-        cuts in prop::collection::vec(0..5u64, REPLICAS),
+        sweep_times in prop::collection::vec(0..5u64, REPLICAS),
     ) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
         let sets = world.sets.clone();
-        for (set, cut) in world.sets.iter_mut().zip(&cuts) {
+        for (set, now) in world.sets.iter_mut().zip(&sweep_times) {
             for sibling in &mut set.siblings {
                 // All copies of a write have the same expiry.
                 let at = expiries[usize::try_from(sibling.dot.event + sibling.dot.actor).unwrap() % expiries.len()];
                 sibling.expiry = (at > 0).then_some(UnixMillis(at));
             }
-            let due = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*cut))).count();
-            prop_assert_eq!(set.sweep(UnixMillis(*cut)), (due > 0).then_some(due * 8));
-            prop_assert_eq!((set.swept(), set.sweep(UnixMillis(*cut))), (due, None));
-            prop_assert!(set.due_at().is_none_or(|at| at > UnixMillis(*cut)));
+            let due = set.siblings.iter().filter(|sibling| !sibling.is_live(UnixMillis(*now))).count();
+            prop_assert_eq!(set.sweep(UnixMillis(*now)), (due > 0).then_some(due * 8));
+            prop_assert_eq!((set.swept(), set.sweep(UnixMillis(*now))), (due, None));
+            prop_assert!(set.due_at().is_none_or(|at| at > UnixMillis(*now)));
         }
-        for (a, whole) in world.sets.iter().zip(&sets) {
+        for (a, unswept) in world.sets.iter().zip(&sets) {
             prop_assert_eq!(&a.join(a), a);
-            for (b, whole_b) in world.sets.iter().zip(&sets) {
+            for (b, unswept_b) in world.sets.iter().zip(&sets) {
                 let joined = a.join(b);
                 prop_assert_eq!(&joined, &b.join(a));
-                prop_assert_eq!(a.descends(b), whole.descends(whole_b));
+                prop_assert_eq!(a.descends(b), unswept.descends(unswept_b));
                 for c in &world.sets {
                     prop_assert_eq!(joined.join(c), a.join(&b.join(c)));
                 }
                 // A value is swept in the join only if every set that held it has swept it.
                 for sibling in joined.siblings() {
-                    let is_whole = |set: &SiblingSet<'_>| set.find(sibling.dot).is_some_and(|own| !own.is_swept);
-                    prop_assert_eq!(sibling.is_swept, !is_whole(a) && !is_whole(b));
+                    let is_unswept = |set: &SiblingSet<'_>| set.find(sibling.dot).is_some_and(|own| !own.is_swept);
+                    prop_assert_eq!(sibling.is_swept, !is_unswept(a) && !is_unswept(b));
                 }
             }
         }
     }
 
     #[test]
-    fn what_was_encoded_is_decoded(steps in prop::collection::vec(any_step(), 1..60), expiry in 1..u64::MAX) {
+    fn sibling_sets_round_trip(steps in prop::collection::vec(any_step(), 1..60), expiry in 1..u64::MAX) {
         let mut world = World::new();
         steps.into_iter().for_each(|step| world.step(step));
         for (index, mut set) in world.sets.into_iter().enumerate() {
@@ -230,7 +230,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_never_panics_and_has_one_encoding(bytes in prop::collection::vec(any::<u8>(), 0..80), small: bool) {
+    fn decoding_never_panics_and_the_encoding_is_canonical(bytes in prop::collection::vec(any::<u8>(), 0..80), small: bool) {
         let mut bytes = bytes;
         if small {
             // Counts and lengths must be small for decoding to get far.
@@ -246,7 +246,7 @@ proptest! {
 }
 
 #[test]
-fn hostile_counts_are_refused_without_allocating_for_them() {
+fn hostile_counts_are_rejected_before_allocating() {
     for bytes in [
         &[1, 0xff, 0xff, 0xff, 0xff, 0x0f][..],
         &[1, 0, 0xff, 0xff, 0xff, 0xff, 0x0f],

@@ -54,15 +54,18 @@ impl<'a> SiblingSet<'a> {
     /// values.
     pub fn encode(&self, out: &mut Vec<u8>) {
         debug_assert!(self.seen.len() <= ACTORS_MAX, "the writer must limit the number of actors");
-        debug_assert!(self.siblings.len() <= SIBLINGS_ENCODED_MAX, "the writer must limit the number of siblings");
+        debug_assert!(
+            self.siblings.len() <= SIBLINGS_ENCODED_MAX,
+            "the writer must limit the number of siblings"
+        );
         let has_swept = self.swept() > 0;
         out.push(if has_swept { FORMAT_SWEPT } else { FORMAT });
         self.seen.encode(out);
         varint::put(out, self.siblings.len() as u64);
         for sibling in &self.siblings {
             let Dot { event, actor } = sibling.dot;
-            let place = self.seen.0.partition_point(|entry| entry.0 < actor);
-            varint::put(out, place as u64);
+            let actor_index = self.seen.0.partition_point(|entry| entry.0 < actor);
+            varint::put(out, actor_index as u64);
             varint::put(out, self.seen.of(actor).saturating_sub(event));
             varint::put(out, sibling.expiry.map_or(0, |at| at.0));
             let length = sibling.value.len() as u64;
@@ -82,38 +85,38 @@ impl<'a> SiblingSet<'a> {
         let (seen, rest) = VersionVector::decode(rest)?;
         let (count, mut rest) = take_count(rest, SIBLINGS_ENCODED_MAX)?;
         // Each sibling header takes at least four bytes.
-        let mut heads = Vec::with_capacity(count.min(rest.len() / 4));
+        let mut headers = Vec::with_capacity(count.min(rest.len() / 4));
         for _ in 0..count {
-            let head = take_head(&seen, rest, may_be_swept)?;
-            rest = head.2;
-            heads.push((head.0, head.1));
+            let header = take_header(&seen, rest, may_be_swept)?;
+            rest = header.2;
+            headers.push((header.0, header.1));
         }
-        let mut siblings = Vec::with_capacity(heads.len());
-        for (mut sibling, length) in heads {
+        let mut siblings = Vec::with_capacity(headers.len());
+        for (mut sibling, length) in headers {
             (sibling.value, rest) = rest.split_at_checked(length).ok_or(MalformedSiblings)?;
             siblings.push(sibling);
         }
-        let is_in_order = siblings.is_sorted_by(|a, b| super::place(a.dot) < super::place(b.dot));
+        let is_in_order = siblings.is_sorted_by(|a, b| super::sort_key(a.dot) < super::sort_key(b.dot));
         let set = SiblingSet { seen, siblings };
-        let is_of_format = (set.swept() > 0) == may_be_swept;
-        if rest.is_empty() && is_in_order && is_of_format { Ok(set) } else { Err(MalformedSiblings) }
+        let matches_format = (set.swept() > 0) == may_be_swept;
+        if rest.is_empty() && is_in_order && matches_format { Ok(set) } else { Err(MalformedSiblings) }
     }
 }
 
 /// Parses a sibling header. Returns the sibling without its value, the value's length, and the remaining
 /// bytes.
-fn take_head<'a>(
+fn take_header<'a>(
     seen: &VersionVector,
     bytes: &'a [u8],
     may_be_swept: bool,
 ) -> Result<(Sibling<'a>, usize, &'a [u8]), MalformedSiblings> {
-    let (place, rest) = take_varint(bytes)?;
-    let (behind, rest) = take_varint(rest)?;
+    let (actor_index, rest) = take_varint(bytes)?;
+    let (event_offset, rest) = take_varint(rest)?;
     let (expiry, rest) = take_varint(rest)?;
     let (length, rest) = take_varint(rest)?;
-    let place = usize::try_from(place).map_err(|_| MalformedSiblings)?;
-    let &(actor, last) = seen.0.get(place).filter(|entry| entry.0 != PLAIN).ok_or(MalformedSiblings)?;
-    let event = last.checked_sub(behind).filter(|&event| event > 0).ok_or(MalformedSiblings)?;
+    let actor_index = usize::try_from(actor_index).map_err(|_| MalformedSiblings)?;
+    let &(actor, last) = seen.0.get(actor_index).filter(|entry| entry.0 != PLAIN).ok_or(MalformedSiblings)?;
+    let event = last.checked_sub(event_offset).filter(|&event| event > 0).ok_or(MalformedSiblings)?;
     let expiry = (expiry > 0).then_some(UnixMillis(expiry));
     let is_swept = may_be_swept && length == 0;
     if is_swept && expiry.is_none() {
@@ -124,9 +127,9 @@ fn take_head<'a>(
     Ok((Sibling { dot: Dot { event, actor }, expiry, value: &[], is_swept }, length, rest))
 }
 
-fn take_count(bytes: &[u8], most: usize) -> Result<(usize, &[u8]), MalformedSiblings> {
+fn take_count(bytes: &[u8], limit: usize) -> Result<(usize, &[u8]), MalformedSiblings> {
     let (count, rest) = take_varint(bytes)?;
-    let count = usize::try_from(count).ok().filter(|&count| count <= most).ok_or(MalformedSiblings)?;
+    let count = usize::try_from(count).ok().filter(|&count| count <= limit).ok_or(MalformedSiblings)?;
     Ok((count, rest))
 }
 

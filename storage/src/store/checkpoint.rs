@@ -5,7 +5,7 @@ use std::path::Path;
 use super::Store;
 use crate::error::StorageError;
 use crate::key::{KeyRef, Slot};
-use crate::scan::{self, Detail, PREFIX_END, Range, ScanPage};
+use crate::scan::{self, Detail, PREFIX_END, ScanPage, ScanSpec};
 use crate::version::Version;
 
 /// Page limits.
@@ -36,9 +36,9 @@ impl Checkpoint {
             open_tables_max: 64,
             ..crate::StoreOptions::new(dir)
         };
-        let horizons = crate::horizon::Horizons::default();
-        let engine = crate::engine::rocks::Rocks::open_read_only(&options, horizons.clone())?;
-        Store::on_engine(Box::new(engine), horizons, &options).map(Checkpoint)
+        let flush_versions = crate::flush_version::FlushVersions::default();
+        let engine = crate::engine::rocks::RocksEngine::open_read_only(&options, flush_versions.clone())?;
+        Store::from_engine(Box::new(engine), flush_versions, &options).map(Checkpoint)
     }
 
     /// Whether `slot` was complete, with no rows known to be lost.
@@ -47,21 +47,21 @@ impl Checkpoint {
     }
 
     /// The flush version of database `db`.
-    pub fn horizon(&self, db: u8) -> Version {
-        self.0.horizon(db)
+    pub fn flush_version(&self, db: u8) -> Version {
+        self.0.flush_version(db)
     }
 
     /// A page of all keys from the position prefix `from` on, as reads would return them. Incomplete slots
     /// return the rows that they have.
     pub fn page(&self, from: u64) -> Result<ScanPage, StorageError> {
-        let range = Range { db: None, from, end: PREFIX_END, detail: Detail::Values };
+        let range = ScanSpec { db: None, from, end: PREFIX_END, detail: Detail::Values };
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        let next = scan::each_key(self.0.engine.as_ref(), range, &|_, _| true, &mut |seen| {
-            if let Some((db, key, record)) = seen.found {
+        let next = scan::each_key(self.0.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
+            if let Some((db, key, record)) = key_info.entry {
                 bytes += key.len() + record.bytes();
-                entries.push((db, key.to_vec(), self.0.shown(KeyRef::new(db, key), record)));
+                entries.push((db, key.to_vec(), self.0.visible(KeyRef::new(db, key), record)));
             }
-            seen.keys < PAGE_KEYS && bytes < PAGE_BYTES
+            key_info.keys < PAGE_KEYS && bytes < PAGE_BYTES
         })?;
         Ok(ScanPage { entries, next })
     }

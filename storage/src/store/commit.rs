@@ -5,7 +5,7 @@ use std::sync::atomic::{Ordering, fence};
 use super::Store;
 use crate::batch::{Batch, StagedRow};
 use crate::cache;
-use crate::changes::Change;
+use crate::changes::KeyChange;
 use crate::encode::{decode_row_key, decode_row_value, row_of};
 use crate::error::StorageError;
 use crate::key::{KeyRef, REPEATED_NAME_BYTES_MAX, repeated_name_bytes};
@@ -25,7 +25,7 @@ impl Store {
     pub fn commit(&self, batch: &mut Batch) -> Result<(), StorageError> {
         let result = self.write(batch);
         if let Err(StorageError::Full { .. }) = result {
-            self.keep_refused(batch);
+            self.retain_rejected_rows(batch);
         }
         batch.clear();
         result
@@ -33,9 +33,9 @@ impl Store {
 
     /// Like [`Store::commit`], for bulk writes from a thread that may block. First waits for any flush
     /// backlog, so that other threads' commits do not stall. Only one thread at a time should call it.
-    pub fn commit_patiently(&self, batch: &mut Batch) -> Result<(), StorageError> {
+    pub fn commit_with_backpressure(&self, batch: &mut Batch) -> Result<(), StorageError> {
         // The commit will hit the same error and report it.
-        let _ = self.engine.make_room();
+        let _ = self.engine.wait_for_flush_backlog();
         self.commit(batch)
     }
 
@@ -53,7 +53,7 @@ impl Store {
         for row in rows {
             let bytes = repeated_name_bytes(row.key.key, 1);
             if repeated_bytes + bytes > REPEATED_NAME_BYTES_MAX {
-                self.commit_patiently(batch)?;
+                self.commit_with_backpressure(batch)?;
                 repeated_bytes = 0;
             }
             repeated_bytes += bytes;
@@ -66,15 +66,15 @@ impl Store {
     /// derives a cell's next row from its local state, so that row would undo the rejected one. The rejected
     /// row is therefore written first, once space is available. (If writes never resume, the store is
     /// reopened by a new process, which is a different actor.)
-    fn keep_refused(&self, batch: &mut Batch) {
-        let (mut refused, own) = (self.refused.lock(), batch.actor());
-        let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
+    fn retain_rejected_rows(&self, batch: &mut Batch) {
+        let (mut rejected, own) = (self.rejected_rows.lock(), batch.actor());
+        let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for staged in chunks.flatten() {
             if let Some(Parsed { key, row, .. }) = parse(&staged)
                 && let Cell::Counter { actor } | Cell::Siblings { actor } = row.cell
                 && own.is_some_and(|own| is_same_process(actor, own))
             {
-                refused.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
+                rejected.push(&Row { key: KeyRef::new(key.db, key.key), ..row });
             }
         }
     }
@@ -83,18 +83,18 @@ impl Store {
     /// such a row that a full disk rejected is still unwritten: reads do not return that row, other replicas may have
     /// it, and the cell's next row must descend from it.
     pub fn accepts_own_cells(&self) -> bool {
-        self.poison.get().is_none() && !self.has_refused_rows()
+        self.poison.get().is_none() && !self.has_rejected_rows()
     }
 
-    pub(super) fn has_refused_rows(&self) -> bool {
-        !self.refused.lock().is_empty()
+    pub(super) fn has_rejected_rows(&self) -> bool {
+        !self.rejected_rows.lock().is_empty()
     }
 
     /// Writes the rows that were rejected by a full disk.
-    pub(super) fn write_refused(&self) -> Result<(), StorageError> {
-        let mut refused = self.refused.lock();
-        self.write(&mut refused)?;
-        refused.clear();
+    pub(super) fn write_rejected_rows(&self) -> Result<(), StorageError> {
+        let mut rejected = self.rejected_rows.lock();
+        self.write(&mut rejected)?;
+        rejected.clear();
         Ok(())
     }
 
@@ -103,19 +103,19 @@ impl Store {
         if batch.is_empty() {
             return Ok(());
         }
-        if batch.hints().is_empty() && batch.marks().is_empty() {
-            return self.write_marked(batch);
+        if batch.hints().is_empty() && batch.repair_marks().is_empty() {
+            return self.write_with_clock_mark(batch);
         }
-        let _noted = self.hints.commit();
-        self.write_marked(batch)?;
-        self.hints.note_kept(batch.hints());
-        self.hints.note_marked(batch.marks());
+        let _hint_guard = self.hints.commit_guard();
+        self.write_with_clock_mark(batch)?;
+        self.hints.note_stored(batch.hints());
+        self.hints.note_marked(batch.repair_marks());
         self.hints.note_dropped(batch.hints_dropped());
         Ok(())
     }
 
     /// Writes `batch`, after raising the clock mark if necessary.
-    fn write_marked(&self, batch: &mut Batch) -> Result<(), StorageError> {
+    fn write_with_clock_mark(&self, batch: &mut Batch) -> Result<(), StorageError> {
         if batch.newest() > self.clock_mark() {
             self.raise_clock_mark(batch.newest())?;
         }
@@ -125,14 +125,14 @@ impl Store {
     fn write_rows(&self, batch: &mut Batch) -> Result<(), StorageError> {
         batch.begin(&self.cache);
         let marking = self.tree.begin(batch);
-        if self.room.spend(batch.bytes()) {
-            self.room.look(self.engine.space(), None);
+        if self.space.record_write(batch.bytes()) {
+            self.space.update(self.engine.space(), None);
         }
         let sync = self.fsync == FsyncPolicy::Always;
         // Syncing the batch also syncs the parts written before it. Each part waits for the flush backlog, so
         // that other threads' commits do not stall.
         let mut written = batch.parts().try_for_each(|part| {
-            self.engine.make_room()?;
+            self.engine.wait_for_flush_backlog()?;
             self.engine.write(&part, false)?;
             self.commits.fetch_add(1, Ordering::Relaxed);
             Ok(())
@@ -142,7 +142,7 @@ impl Store {
             batch.abandon(&self.cache);
         }
         written.map_err(|error| self.fail(&error))?;
-        let _under_way = marking.written();
+        let _in_flight = marking.written();
         self.commits.fetch_add(1, Ordering::Relaxed);
         self.rows_committed.fetch_add(batch.len() as u64, Ordering::Relaxed);
         self.finish(batch);
@@ -152,33 +152,33 @@ impl Store {
     /// Applies the written rows of `batch` to the row cache and the key counts.
     fn finish(&self, batch: &mut Batch) {
         self.newest.fetch_max(batch.newest().0, Ordering::SeqCst);
-        let counted = self.counted();
+        let visibility = self.visibility();
         let mut changes = Vec::new();
-        let (scratch, chunks) = batch.staged(cache::TOUCHED_MAX);
+        let (scratch, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         for chunk in chunks {
-            self.cache.touch(chunk.clone().map(|staged| staged.hash));
+            self.cache.prefetch(chunk.clone().map(|staged| staged.hash));
             for staged in chunk {
                 let Some(Parsed { key, row, is_in_parts }) = parse(&staged) else { continue };
                 if matches!(row.cell, Cell::Register | Cell::Patch) {
-                    self.latest.raise(staged.hash, row.version.hlc);
+                    self.bounds.raise(staged.hash, row.version.hlc);
                 }
                 let change = if is_in_parts {
-                    self.cache.finish_long(staged.hash, staged.begun, &row, counted.horizon(key.db))
+                    self.cache.finish_long(staged.hash, staged.ticket, &row, visibility.flush_version(key.db))
                 } else {
-                    self.cache.finish(staged.hash, staged.begun, &row, &counted, scratch)
+                    self.cache.finish(staged.hash, staged.ticket, &row, &visibility, scratch)
                 };
                 changes.extend(change.map(|change| (key.slot(), key.db, change)));
             }
         }
         // After this fence, a caller that checks for RMWs sees every RMW that missed these rows (see
-        // `Latest::begin_change`). Likewise, a poller of the change log is either notified or sees the rows.
+        // `TimestampBounds::begin_rmw`). Likewise, a poller of the change log is either notified or sees the rows.
         fence(Ordering::SeqCst);
-        let (_, chunks) = batch.staged(cache::TOUCHED_MAX);
+        let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
             let Parsed { key, row, .. } = parse(&staged)?;
-            Some(Change { db: key.db, key: key.key.to_vec(), version: row.version })
+            Some(KeyChange { db: key.db, key: key.key.to_vec(), version: row.version })
         }));
-        self.census.apply(&changes, &counted.horizons);
+        self.key_counts.apply(&changes, &visibility.flush_versions);
     }
 }
 
@@ -195,5 +195,5 @@ struct Parsed<'a> {
 fn parse<'a>(staged: &StagedRow<'a>) -> Option<Parsed<'a>> {
     let (parts, value) = (decode_row_key(staged.key).ok()?, decode_row_value(staged.value).ok()?);
     let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
-    Some(Parsed { key, row: row_of(key, &parts, &value), is_in_parts: value.in_parts > 0 })
+    Some(Parsed { key, row: row_of(key, &parts, &value), is_in_parts: value.parts_bytes > 0 })
 }

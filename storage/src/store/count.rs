@@ -4,34 +4,34 @@
 use std::sync::atomic::Ordering;
 
 use super::Store;
-use crate::census::{KeyCount, Tallies};
-use crate::counted::Counted;
 use crate::engine::Advance;
 use crate::error::StorageError;
 use crate::family::Family;
 use crate::key::{KeyRef, Slot};
-use crate::scan::{self, Detail, Range};
+use crate::key_counts::{KeyCount, RecountResult};
+use crate::scan::{self, Detail, ScanSpec};
 use crate::slots::{SlotRun, SlotSet};
 use crate::tree::PrefixRange;
 use crate::version::UnixMillis;
+use crate::visibility::Visibility;
 
 /// Maximum number of keys in uncounted slots that [`Store::count_keys`] scans. The rest is extrapolated.
 const UNCOUNTED_KEYS_MAX: usize = 1 << 20;
 /// Maximum number of keys in inexact slots that it recounts: less than a millisecond of work. Other slots
-/// keep their estimates until [`Store::settle_counts`] reaches them.
-const DOUBTFUL_KEYS_MAX: usize = 1_024;
+/// keep their estimates until [`Store::recount_step`] reaches them.
+const INEXACT_KEYS_MAX: usize = 1_024;
 /// The cost of starting a walk, in keys scanned.
-const KEYS_A_WALK: usize = 64;
+const SEEK_COST_KEYS: usize = 64;
 
 impl Store {
     /// The live keys of `slots` at `now`, by database number; databases past the end have none. Exact once
     /// writes have paused briefly. May block: after a restart, it may first have to scan the keys.
     pub fn count_keys(&self, slots: &SlotSet, now: UnixMillis) -> Result<Vec<KeyCount>, StorageError> {
-        let (uncounted, doubtful) = self.census.in_doubt(slots, now);
-        self.count_anew(&uncounted, now, UNCOUNTED_KEYS_MAX, true)?;
-        self.count_anew(&doubtful, now, DOUBTFUL_KEYS_MAX, false)?;
+        let (uncounted, inexact) = self.key_counts.slots_to_recount(slots, now);
+        self.recount(&uncounted, now, UNCOUNTED_KEYS_MAX, true)?;
+        self.recount(&inexact, now, INEXACT_KEYS_MAX, false)?;
         self.incomplete.check(slots.iter())?;
-        Ok(self.census.count(slots, now))
+        Ok(self.key_counts.count(slots, now))
     }
 
     /// Recounts about `keys_max` keys of the slots that are inexact at `now`. Returns whether more remain.
@@ -42,16 +42,16 @@ impl Store {
     /// are counted only [on demand](Store::count_keys), which may scan all data.
     ///
     /// # Errors
-    /// [`StorageError::Failed`] or [`StorageError::Damaged`] from the engine; the next call retries.
-    pub fn settle_counts(&self, now: UnixMillis, keys_max: usize) -> Result<bool, StorageError> {
-        self.count_anew(&self.to_settle(now), now, keys_max, true)?;
-        Ok(!self.to_settle(now).is_empty())
+    /// [`StorageError::Failed`] or [`StorageError::Corrupt`] from the engine; the next call retries.
+    pub fn recount_step(&self, now: UnixMillis, keys_max: usize) -> Result<bool, StorageError> {
+        self.recount(&self.pending_recounts(now), now, keys_max, true)?;
+        Ok(!self.pending_recounts(now).is_empty())
     }
 
     /// The slots worth recounting in the background.
-    fn to_settle(&self, now: UnixMillis) -> SlotSet {
-        let (uncounted, doubtful) = self.census.in_doubt(&SlotSet::all(), now);
-        if self.is_learning() { uncounted } else { doubtful }
+    fn pending_recounts(&self, now: UnixMillis) -> SlotSet {
+        let (uncounted, inexact) = self.key_counts.slots_to_recount(&SlotSet::all(), now);
+        if self.is_filling_filter() { uncounted } else { inexact }
     }
 
     /// Number of rows committed since startup.
@@ -60,8 +60,8 @@ impl Store {
     }
 
     /// Whether the row cache's Bloom filter is complete, so that it can identify absent keys.
-    pub fn knows_all_keys(&self) -> bool {
-        self.cache.are_all_learnt()
+    pub fn is_key_filter_complete(&self) -> bool {
+        self.cache.is_filter_complete()
     }
 
     /// Whether the engine has no rows.
@@ -76,75 +76,82 @@ impl Store {
 
     /// Invalidates the key counts and the Bloom filter, because new rows may appear without a commit. No
     /// recount may be running.
-    pub(super) fn forget_keys(&self) {
-        self.cache.set_all_learnt(false);
-        self.keys_learnt.store(0, Ordering::Relaxed);
-        self.census.forget();
+    pub(super) fn invalidate_key_counts(&self) {
+        self.cache.set_filter_complete(false);
+        self.keys_in_filter.store(0, Ordering::Relaxed);
+        self.key_counts.invalidate();
     }
 
-    fn is_learning(&self) -> bool {
-        !self.knows_all_keys() && self.keys_learnt.load(Ordering::Relaxed) < self.cache.learnt_max()
+    fn is_filling_filter(&self) -> bool {
+        !self.is_key_filter_complete()
+            && self.keys_in_filter.load(Ordering::Relaxed) < self.cache.filter_keys_max()
     }
 
     /// Recounts `slots` in order until about `keys_max` keys were scanned. Unless `blocking` is set, the
     /// result is discarded if Merkle trees are being hashed.
-    fn count_anew(
+    fn recount(
         &self,
         slots: &SlotSet,
         now: UnixMillis,
         keys_max: usize,
-        patient: bool,
+        blocking: bool,
     ) -> Result<(), StorageError> {
         if slots.is_empty() {
             return Ok(());
         }
-        let _whole = self.replacing.read();
-        let (as_of, is_learning) = (self.counted(), self.is_learning());
-        let (mut counted, mut passed, mut keys_left) = (Vec::new(), 0, keys_max);
+        let _replacing = self.replacing.read();
+        let (visibility, is_filling_filter) = (self.visibility(), self.is_filling_filter());
+        let (mut results, mut scanned, mut keys_left) = (Vec::new(), 0, keys_max);
         for run in slots.runs() {
             if keys_left == 0 {
                 break;
             }
-            let mut begun = self.census.begin(run);
-            let mut walk = Walk { now, keys_left, is_learning, ..Walk::default() };
-            self.walk(run, &as_of, &mut walk)?;
-            passed += walk.passed;
-            keys_left = keys_left.saturating_sub(walk.passed + KEYS_A_WALK);
-            begun.end_before(walk.end);
-            counted.push((begun, walk.tallies));
+            let mut pending = self.key_counts.begin(run);
+            let mut walk =
+                RecountProgress { now, keys_left, is_filling_filter, ..RecountProgress::default() };
+            self.walk(run, &visibility, &mut walk)?;
+            scanned += walk.scanned;
+            keys_left = keys_left.saturating_sub(walk.scanned + SEEK_COST_KEYS);
+            pending.end_before(walk.end);
+            results.push((pending, walk.counts));
         }
         // Wait until every commit that the scan may have seen has updated the key counts.
-        if !self.tree.await_commits(patient) {
+        if !self.tree.await_commits(blocking) {
             return Ok(());
         }
-        for (begun, tallies) in &counted {
-            self.census.settle(begun, tallies, &as_of.horizons, now);
+        for (pending, counts) in &results {
+            self.key_counts.finish_recount(pending, counts, &visibility.flush_versions, now);
         }
-        if is_learning {
-            self.keys_learnt.fetch_add(passed, Ordering::Relaxed);
-            let is_all = self.census.in_doubt(&SlotSet::all(), now).0.is_empty();
-            self.cache.set_all_learnt(is_all && self.is_learning());
+        if is_filling_filter {
+            self.keys_in_filter.fetch_add(scanned, Ordering::Relaxed);
+            let is_all_counted = self.key_counts.slots_to_recount(&SlotSet::all(), now).0.is_empty();
+            self.cache.set_filter_complete(is_all_counted && self.is_filling_filter());
         }
         Ok(())
     }
 
     /// Scans the slots of `run` until the key limit is reached. Always completes the first slot.
-    fn walk(&self, run: SlotRun, counted: &Counted, walk: &mut Walk) -> Result<(), StorageError> {
+    fn walk(
+        &self,
+        run: SlotRun,
+        visibility: &Visibility,
+        walk: &mut RecountProgress,
+    ) -> Result<(), StorageError> {
         let PrefixRange { from, end } = run.prefixes();
-        let range = Range { db: None, from, end, detail: Detail::Life(counted) };
-        scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |seen| {
-            let Some((db, key, record)) = seen.found else { return true };
-            if walk.passed >= walk.keys_left && walk.slot != seen.slot {
-                walk.end = walk.end.or(Some(seen.slot));
+        let range = ScanSpec { db: None, from, end, detail: Detail::Expiry(visibility) };
+        scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
+            let Some((db, key, record)) = key_info.entry else { return true };
+            if walk.scanned >= walk.keys_left && walk.slot != key_info.slot {
+                walk.end = walk.end.or(Some(key_info.slot));
                 return false;
             }
-            (walk.slot, walk.passed) = (seen.slot, walk.passed + 1);
-            if walk.is_learning {
-                self.cache.learn(KeyRef::new(db, key).hash64());
+            (walk.slot, walk.scanned) = (key_info.slot, walk.scanned + 1);
+            if walk.is_filling_filter {
+                self.cache.add_to_filter(KeyRef::new(db, key).hash64());
             }
-            let life = counted.life(seen.slot, db, record);
-            if life.is_left_at(walk.now) {
-                walk.tallies.add(seen.slot, db, life);
+            let effective_expiry = visibility.effective_expiry(key_info.slot, db, record);
+            if effective_expiry.is_live_at(walk.now) {
+                walk.counts.add(key_info.slot, db, effective_expiry);
             }
             true
         })?;
@@ -154,16 +161,16 @@ impl Store {
 
 /// The progress of a recount.
 #[derive(Default)]
-struct Walk {
+struct RecountProgress {
     now: UnixMillis,
-    is_learning: bool,
+    is_filling_filter: bool,
     keys_left: usize,
-    passed: usize,
+    scanned: usize,
     /// The slot of the last key scanned.
     slot: Slot,
     /// The slot at which the scan stopped early, if it did.
     end: Option<Slot>,
-    tallies: Tallies,
+    counts: RecountResult,
 }
 
 #[cfg(test)]

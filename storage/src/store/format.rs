@@ -4,7 +4,7 @@ use crate::batch::Batch;
 use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::family::Family;
-use crate::tree::Tree;
+use crate::tree::MerkleTrees;
 
 /// The on-disk format this program reads and writes.
 pub const FORMAT: u32 = 5;
@@ -16,7 +16,7 @@ pub(super) fn check(engine: &dyn Engine) -> Result<(), StorageError> {
     let found = engine.get(Family::Meta, META_FORMAT.as_bytes())?;
     let mut batch = Batch::default();
     match &found {
-        None => Tree::begin_empty(&mut batch),
+        None => MerkleTrees::put_empty(&mut batch),
         Some(found) if found == FORMAT.to_string().as_bytes() => return engine.check(),
         Some(found) => {
             let found = String::from_utf8_lossy(found).into_owned();
@@ -31,15 +31,15 @@ pub(super) fn check(engine: &dyn Engine) -> Result<(), StorageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::memory::{Memory, MemoryDisk};
-    use crate::horizon::Horizons;
+    use crate::engine::memory::{MemoryDisk, MemoryEngine};
+    use crate::flush_version::FlushVersions;
     use crate::options::StoreOptions;
     use crate::store::Store;
 
     #[test]
-    fn unknown_format_is_refused_by_name() {
+    fn an_unknown_format_is_rejected_with_its_version_number() {
         let disk = MemoryDisk::new();
-        let engine = Memory::new(disk.clone(), Horizons::default());
+        let engine = MemoryEngine::new(disk.clone(), FlushVersions::default());
         let mut batch = Batch::default();
         batch.put_meta(META_FORMAT, b"99");
         engine.write(batch.encoded(), true).unwrap();

@@ -3,7 +3,6 @@
 
 use super::Store;
 use crate::batch::Batch;
-use crate::census::Change;
 use crate::encode::{decode_row_key, decode_row_value, put_expiry_key, put_key, row_of};
 use crate::engine::{Advance, Engine, Tier};
 use crate::error::StorageError;
@@ -11,15 +10,16 @@ use crate::family::Family;
 use crate::hints::{self, ExpiryPass, Hint, HintCounts, HintStats};
 use crate::incomplete;
 use crate::key::{KeyRef, Slot};
+use crate::key_counts::ExpiryTransition;
 use crate::record::Record;
 use crate::row::Row;
 use crate::slots::SlotSet;
 use crate::version::{Hlc, Version};
 
-/// Number of times [`Store::forget`] tries to find the key's cache group without a commit in flight.
-pub(super) const QUIET_TRIES_MAX: usize = 10_000;
+/// Number of times [`Store::delete_fallback_rows`] tries to find the key's cache group without a commit in flight.
+pub(super) const HANDOFF_ATTEMPTS_MAX: usize = 10_000;
 /// The same limit for tombstone GC and the expiry sweeper, which leave a busy key to their next pass.
-pub(super) const PASS_TRIES_MAX: usize = 200;
+pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
 
 impl Store {
     /// Adds a hint to `batch`: node `target` missed the row of `key` with version `missed`. If hints have
@@ -50,21 +50,21 @@ impl Store {
             let mut name = Vec::new();
             hints::put_key(&mut name, target, hint.key());
             let value = self.engine.get(Family::Hints, &name)?;
-            if value.as_deref() == Some(&Hint::value(hint.missed, hint.stamp)[..]) {
+            if value.as_deref() == Some(&Hint::value(hint.missed, hint.sequence)[..]) {
                 found.push((name, hint));
             }
         }
-        removal.finish(|kept| {
-            let (mut batch, mut gone) = (Batch::default(), Vec::new());
+        removal.finish(|concurrent| {
+            let (mut batch, mut removed) = (Batch::default(), Vec::new());
             for (name, hint) in found {
-                if !kept.has_hint(hint.key().hash64()) {
+                if !concurrent.has_hint(hint.key().hash64()) {
                     batch.delete(Family::Hints, &name);
-                    gone.push((target, hint.clone()));
+                    removed.push((target, hint.clone()));
                 }
             }
             self.write_removal(&mut batch)?;
-            self.hints.note_removed(&gone, false);
-            Ok(gone.len())
+            self.hints.note_removed(&removed, false);
+            Ok(removed.len())
         })
     }
 
@@ -81,22 +81,22 @@ impl Store {
         let removal = self.hints.begin_removal();
         let hints = hints::next_of_pass(self.engine.as_ref(), &mut pass, limit)?;
         let is_last = hints.len() < limit;
-        removal.finish(|kept| {
-            let (mut batch, mut gone) = (Batch::default(), Vec::new());
+        removal.finish(|concurrent| {
+            let (mut batch, mut removed) = (Batch::default(), Vec::new());
             for (target, hint) in hints {
-                let stays = hint.missed >= before && !pass.is_gone(target);
-                if stays || kept.has_hint(hint.key().hash64()) {
+                let is_retained = hint.missed >= before && !pass.has_departed(target);
+                if is_retained || concurrent.has_hint(hint.key().hash64()) {
                     pass.keep(target, hint.missed);
                     continue;
                 }
                 let mut name = Vec::new();
                 hints::put_key(&mut name, target, hint.key());
                 batch.delete(Family::Hints, &name);
-                batch.mark(hint.key().slot(), hint.missed);
-                gone.push((target, hint));
+                batch.mark_for_repair(hint.key().slot(), hint.missed);
+                removed.push((target, hint));
             }
             self.write_removal(&mut batch)?;
-            self.hints.note_removed(&gone, true);
+            self.hints.note_removed(&removed, true);
             Ok::<_, StorageError>(())
         })?;
         if is_last {
@@ -142,10 +142,10 @@ impl Store {
     pub fn mark_slots(&self, marks: &[(Slot, Hlc)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let mut batch = Batch::default();
-        marks.iter().for_each(|(slot, clock)| batch.mark(*slot, *clock));
-        let _noted = self.hints.commit();
+        marks.iter().for_each(|(slot, clock)| batch.mark_for_repair(*slot, *clock));
+        let _hint_guard = self.hints.commit_guard();
         self.write_removal(&mut batch)?;
-        self.hints.note_marked(batch.marks());
+        self.hints.note_marked(batch.repair_marks());
         Ok(())
     }
 
@@ -162,15 +162,15 @@ impl Store {
                 found.push(*slot);
             }
         }
-        removal.finish(|kept| {
+        removal.finish(|concurrent| {
             let mut batch = Batch::default();
-            let present = self.incomplete.all();
-            let mut incomplete = SlotSet::clone(&present);
-            for slot in found.into_iter().filter(|slot| !kept.has_mark(*slot)) {
+            let current = self.incomplete.all();
+            let mut incomplete = SlotSet::clone(&current);
+            for slot in found.into_iter().filter(|slot| !concurrent.has_mark(*slot)) {
                 batch.delete(Family::Meta, hints::mark_name(slot).as_bytes());
                 incomplete.remove(slot);
             }
-            if incomplete == *present {
+            if incomplete == *current {
                 return self.write_removal(&mut batch);
             }
             incomplete::put(&incomplete, &mut batch);
@@ -185,22 +185,23 @@ impl Store {
     ///
     /// Does nothing while the key still has a hint, or in the rare case that its cache group always has a
     /// commit in flight. Returns whether rows were removed. May block on disk I/O.
-    pub fn forget(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
+    pub fn delete_fallback_rows(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
         self.check_poison()?;
         let find = |batch: &mut Batch| {
             delete_rows(self.engine.as_ref(), key, batch, |row| record.covers(row)).map(|_| ())
         };
-        let is_gone = self.remove_rows(key, QUIET_TRIES_MAX, find, |batch| {
+        let removed = self.remove_rows(key, HANDOFF_ATTEMPTS_MAX, find, |batch| {
             let marking = self.tree.begin(batch);
             self.write_removal(batch)?;
-            let _under_way = marking.written();
-            self.census.apply(&[(key.slot(), key.db, Change::UNKNOWN)], &self.horizons.all());
+            let _in_flight = marking.written();
+            self.key_counts
+                .apply(&[(key.slot(), key.db, ExpiryTransition::UNKNOWN)], &self.flush_versions.all());
             Ok(())
         })?;
-        if is_gone == Some(true) {
-            self.hints.note_forgotten();
+        if removed == Some(true) {
+            self.hints.note_handed_off();
         }
-        Ok(is_gone == Some(true))
+        Ok(removed == Some(true))
     }
 
     /// Calls `find`, which may be slow, to collect deletions of rows of `key` in a batch, and `write` to
@@ -209,13 +210,13 @@ impl Store {
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,
-        tries: usize,
+        attempts: usize,
         find: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<Option<bool>, StorageError> {
         let hash = key.hash64();
         let removal = self.hints.begin_removal();
-        if self.hints.has_any(hash) || !self.begin_alone(hash, tries) {
+        if self.hints.has_any(hash) || !self.begin_exclusive(hash, attempts) {
             return Ok(None);
         }
         let mut batch = Batch::default();
@@ -223,7 +224,7 @@ impl Store {
             if batch.is_empty() {
                 return Ok(Some(false));
             }
-            removal.finish(|kept| match kept.has_hint(hash) {
+            removal.finish(|concurrent| match concurrent.has_hint(hash) {
                 true => Ok(None),
                 false => write(&mut batch).map(|()| Some(true)),
             })
@@ -234,13 +235,13 @@ impl Store {
 
     /// Spins up to `attempts` times until the key's cache group has no commit in flight. Returns `true` if an
     /// exclusive operation on the key has begun.
-    pub(super) fn begin_alone(&self, hash: u64, tries: usize) -> bool {
-        (0..tries).any(|_| {
-            let is_begun = self.cache.begin_alone(hash);
-            if !is_begun {
+    pub(super) fn begin_exclusive(&self, hash: u64, attempts: usize) -> bool {
+        (0..attempts).any(|_| {
+            let has_begun = self.cache.begin_exclusive(hash);
+            if !has_begun {
                 std::hint::spin_loop();
             }
-            is_begun
+            has_begun
         })
     }
 
@@ -259,7 +260,7 @@ pub(super) fn delete_rows(
     engine: &dyn Engine,
     key: KeyRef<'_>,
     batch: &mut Batch,
-    mut is_doomed: impl FnMut(&Row<'_>) -> bool,
+    mut should_delete: impl FnMut(&Row<'_>) -> bool,
 ) -> Result<usize, StorageError> {
     let mut start = Vec::new();
     put_key(&mut start, key);
@@ -267,7 +268,7 @@ pub(super) fn delete_rows(
     engine.walk_key(&start, Tier::Disk, &mut |row_key, value| {
         let parts = decode_row_key(row_key)?;
         let row = row_of(key, &parts, &decode_row_value(value)?);
-        if parts.key_bytes == start.len() && is_doomed(&row) {
+        if parts.key_bytes == start.len() && should_delete(&row) {
             rows += 1;
             batch.delete(Family::Rows, row_key);
             if let Some(at) = row.due_at() {

@@ -7,14 +7,14 @@ use parking_lot::MutexGuard;
 
 use super::Store;
 use crate::cache::Lookup;
-use crate::elements::{ELEMENT_BYTES, Outline, Outlining, Place, Unlike};
+use crate::elements::{BucketDiff, BucketDigests, BucketDigestsBuilder, ELEMENT_BYTES, ElementId};
 use crate::engine::Tier;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::read::Strings;
-use crate::read::large::{Choice, Large};
+use crate::read::large::{Choice, LargeKeyReader};
 use crate::record::Record;
-use crate::scan::{self, Detail, Range};
+use crate::scan::{self, Detail, ScanSpec};
 use crate::tree::PrefixRange;
 use crate::version::Version;
 
@@ -26,7 +26,7 @@ const LARGE_KEYS_MAX: usize = 10_000;
 pub struct ElementsPage {
     pub record: Record,
     /// The element ID at which the next page begins; `None` on the last page.
-    pub next: Option<Place>,
+    pub next: Option<ElementId>,
 }
 
 impl Store {
@@ -39,11 +39,12 @@ impl Store {
     /// Whether all of `key` fits in the row cache's memory budget. May load the key to find out, which can
     /// take seconds.
     pub fn fits_memory(&self, key: KeyRef<'_>) -> Result<bool, StorageError> {
-        Ok(self.read_ready(key, false)?.is_some() || self.load_if_it_fits(key, &self.loading.lock())?)
+        Ok(self.read_unless_large(key, false)?.is_some()
+            || self.load_if_it_fits(key, &self.loading.lock())?)
     }
 
     fn load_if_it_fits(&self, key: KeyRef<'_>, loading: &MutexGuard<'_, ()>) -> Result<bool, StorageError> {
-        let too_large = self.large.lock().get(&key.hash64()).copied().flatten();
+        let too_large = self.large_keys.lock().get(&key.hash64()).copied().flatten();
         // If the key was deleted since, this is a different collection.
         if too_large.is_some() && too_large == Some(self.open_large(key)?.base()) {
             return Ok(false);
@@ -71,14 +72,14 @@ impl Store {
         };
         let record = self.cache.end_loading(key, record);
         // If the entry is evicted, the collection may be small by the next read.
-        self.large.lock().remove(&key.hash64());
-        Ok(Some(self.shown(key, record)))
+        self.large_keys.lock().remove(&key.hash64());
+        Ok(Some(self.visible(key, record)))
     }
 
     fn read_up_to(&self, key: KeyRef<'_>, bytes_max: usize) -> Result<Option<Record>, StorageError> {
         let (large, mut bytes) = (self.open_large(key)?, 0);
-        let found = large.pass(Strings::All, Place::FIRST, |_, _, content| {
-            bytes += weight(content);
+        let assembler = large.scan(Strings::All, ElementId::FIRST, |_, _, content| {
+            bytes += row_bytes(content);
             if bytes > bytes_max { Choice::Stop } else { Choice::Keep }
         })?;
         self.incomplete.check(iter::once(key.slot()))?;
@@ -86,45 +87,45 @@ impl Store {
             self.note_large(key, Some(large.base()));
             return Ok(None);
         }
-        Ok(Some(found.into_record()))
+        Ok(Some(assembler.into_record()))
     }
 
     pub(super) fn note_large(&self, key: KeyRef<'_>, too_large: Option<Version>) {
-        let mut large = self.large.lock();
+        let mut large = self.large_keys.lock();
         if large.len() >= LARGE_KEYS_MAX {
             large.clear();
         }
         large.insert(key.hash64(), too_large);
     }
 
-    pub(super) fn open_large(&self, key: KeyRef<'_>) -> Result<Large<'_>, StorageError> {
-        Large::open(self.engine.as_ref(), key, self.horizons.of(key.db))
+    pub(super) fn open_large(&self, key: KeyRef<'_>) -> Result<LargeKeyReader<'_>, StorageError> {
+        LargeKeyReader::open(self.engine.as_ref(), key, self.flush_versions.for_db(key.db))
     }
 
     /// Database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has rows.
     /// May block on disk I/O.
     pub fn name_of(&self, range: PrefixRange, hash: u64) -> Result<Option<(u8, Vec<u8>)>, StorageError> {
         let name = RefCell::new(None);
-        let look = |db, key: &[u8]| {
+        let capture_match = |db, key: &[u8]| {
             if KeyRef::new(db, key).hash64() == hash {
                 name.replace(Some((db, key.to_vec())));
             }
             false
         };
-        let range = Range { db: None, from: range.from, end: range.end, detail: Detail::Versions };
-        scan::each_key(self.engine.as_ref(), range, &look, &mut |_| name.borrow().is_none())?;
+        let range = ScanSpec { db: None, from: range.from, end: range.end, detail: Detail::Versions };
+        scan::each_key(self.engine.as_ref(), range, &capture_match, &mut |_| name.borrow().is_none())?;
         Ok(name.into_inner())
     }
 
     /// The bucket digests of the elements of `key`, from which another replica can tell which differ. Reads
     /// all elements, in bounded memory.
-    pub fn outline(&self, key: KeyRef<'_>) -> Result<Outline, StorageError> {
-        let (_whole, mut outline) = (self.replacing.read(), Outlining::new());
-        self.open_large(key)?.pass(Strings::None, Place::FIRST, |place, version, content| {
-            outline.take(place, version, content.is_some());
+    pub fn bucket_digests(&self, key: KeyRef<'_>) -> Result<BucketDigests, StorageError> {
+        let (_replacing, mut bucket_digests) = (self.replacing.read(), BucketDigestsBuilder::new());
+        self.open_large(key)?.scan(Strings::None, ElementId::FIRST, |id, version, content| {
+            bucket_digests.add_row(id, version, content.is_some());
             Choice::Skip
         })?;
-        Ok(outline.finish())
+        Ok(bucket_digests.finish())
     }
 
     /// The elements of `key` in the differing buckets `diff`, from ID `from` on, up to about `bytes_max`
@@ -133,33 +134,33 @@ impl Store {
     pub fn elements_page(
         &self,
         key: KeyRef<'_>,
-        unlike: &Unlike,
-        from: Place,
+        diff: &BucketDiff,
+        from: ElementId,
         bytes_max: usize,
     ) -> Result<ElementsPage, StorageError> {
-        let (_whole, mut bytes, mut next) = (self.replacing.read(), 0, None);
+        let (_replacing, mut bytes, mut next) = (self.replacing.read(), 0, None);
         let large = self.open_large(key)?;
-        let found = large.pass(Strings::All, from, |place, _, content| {
-            if !unlike.covers(place) {
+        let assembler = large.scan(Strings::All, from, |id, _, content| {
+            if !diff.covers(id) {
                 return Choice::Skip;
             }
-            if bytes > bytes_max && !place.is_of_string() {
-                next = Some(place);
+            if bytes > bytes_max && !id.is_string_element() {
+                next = Some(id);
                 return Choice::Stop;
             }
-            bytes += weight(content);
+            bytes += row_bytes(content);
             Choice::Keep
         })?;
         // Do not send a dead key. One page cannot tell whether the whole key is dead, so check its summary.
-        let (record, hidden) = (found.into_record(), self.purge.of(key.slot()).hidden);
+        let (record, hidden) = (assembler.into_record(), self.gc_watermarks.for_slot(key.slot()).hidden);
         if record.is_dead_at(hidden) && large.summary(|_, _| false)?.into_record().is_dead_at(hidden) {
-            return Ok(ElementsPage { record: record.without_dead(hidden), next: None });
+            return Ok(ElementsPage { record: record.apply_gc_watermark(hidden), next: None });
         }
-        Ok(ElementsPage { record: self.under_horizon(key.db, record), next })
+        Ok(ElementsPage { record: self.apply_flush_version(key.db, record), next })
     }
 }
 
 /// Approximate memory size of an element row.
-fn weight(content: Option<&[u8]>) -> usize {
+fn row_bytes(content: Option<&[u8]>) -> usize {
     content.map_or(ELEMENT_BYTES / 2, |content| ELEMENT_BYTES + content.len())
 }

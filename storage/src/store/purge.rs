@@ -1,27 +1,27 @@
 //! The store's part of tombstone GC: GC watermarks, hiding dead keys, and removing their rows.
 
 use super::Store;
-use super::hints::{PASS_TRIES_MAX, delete_rows};
+use super::hints::{PASS_ATTEMPTS_MAX, delete_rows};
 use crate::batch::Batch;
 use crate::elements::Elements;
 use crate::error::StorageError;
 use crate::key::{KeyRef, Slot};
-use crate::purge::PurgeHorizon;
-use crate::read::large::Large;
+use crate::purge::GcWatermark;
+use crate::read::large::LargeKeyReader;
 use crate::record::Record;
 use crate::row::{Body, Cell, Row};
-use crate::scan::{self, Detail, Range};
+use crate::scan::{self, Detail, ScanSpec};
 use crate::tree::PrefixRange;
 use crate::version::{Hlc, Version};
 
 /// Maximum number of superseded rows of one key that one batch removes.
-const PORTION_ROWS: usize = if cfg!(test) { 4 } else { 1 << 20 };
+const BATCH_ROWS_MAX: usize = if cfg!(test) { 4 } else { 1 << 20 };
 
 /// The result of one step of tombstone GC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeStep {
     /// Number of keys scanned.
-    pub looked_at: usize,
+    pub scanned: usize,
     pub keys: usize,
     /// Number of rows removed, including superseded counter and sibling cells of live keys.
     pub rows: usize,
@@ -33,26 +33,28 @@ pub struct PurgeStep {
 
 impl Store {
     /// The GC watermark of `slot`.
-    pub fn purge_horizon(&self, slot: Slot) -> PurgeHorizon {
-        self.purge.of(slot)
+    pub fn gc_watermark(&self, slot: Slot) -> GcWatermark {
+        self.gc_watermarks.for_slot(slot)
     }
 
     /// Raises the GC watermarks of slots. On return they are durable and apply to every read. No phase ever
     /// decreases or passes the preceding phase. Slots whose `hidden` phase advanced have their Merkle trees
     /// rehashed.
-    pub fn raise_purge_horizons(&self, raised: &[(Slot, PurgeHorizon)]) -> Result<(), StorageError> {
-        self.put_purge_horizons(raised)?;
+    pub fn raise_gc_watermarks(&self, raised: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
+        self.put_gc_watermarks(raised)?;
         self.sync()
     }
 
     /// Installs the watermarks without syncing.
-    fn put_purge_horizons(&self, raised: &[(Slot, PurgeHorizon)]) -> Result<(), StorageError> {
-        let _exclusive = self.documents.lock();
+    fn put_gc_watermarks(&self, raised: &[(Slot, GcWatermark)]) -> Result<(), StorageError> {
+        let _exclusive = self.meta_lock.lock();
         let mut batch = Batch::default();
-        let Some((merged, hiding)) = self.purge.merged_with(raised, &mut batch) else { return Ok(()) };
-        self.tree.make_stale(&hiding, batch, |batch| {
-            self.write_document(batch)?;
-            self.purge.store(merged);
+        let Some((merged, newly_hidden)) = self.gc_watermarks.merged_with(raised, &mut batch) else {
+            return Ok(());
+        };
+        self.tree.make_stale(&newly_hidden, batch, |batch| {
+            self.write_meta(batch)?;
+            self.gc_watermarks.store(merged);
             Ok(())
         })
     }
@@ -63,11 +65,15 @@ impl Store {
         if !record.may_be_dead() {
             return record;
         }
-        let horizon = self.purge.of(key.slot());
-        let shown = record.without_dead(horizon.hidden);
+        let watermark = self.gc_watermarks.for_slot(key.slot());
+        let visible = record.apply_gc_watermark(watermark.hidden);
         // Return a purge marker until all replicas hide the key, so that an increment does not treat it as
         // new.
-        if shown.is_ghost() && record.is_dead_at(horizon.counted) { Record::ABSENT } else { shown }
+        if visible.is_purge_marker() && record.is_dead_at(watermark.counted) {
+            Record::ABSENT
+        } else {
+            visible
+        }
     }
 
     /// Runs tombstone GC on about `keys_max` keys of `slot`, from the prefix `from` on (the slot's first if
@@ -76,26 +82,27 @@ impl Store {
     /// overlap.
     pub fn purge(&self, slot: Slot, from: Option<u64>, keys_max: usize) -> Result<PurgeStep, StorageError> {
         self.check_poison()?;
-        let horizon = self.purge.of(slot).purged;
+        let watermark = self.gc_watermarks.for_slot(slot).purged;
         let whole = PrefixRange::of_slot(slot);
         let from = from.map_or(whole.from, |from| from.max(whole.from));
-        if horizon == Hlc::ZERO || from >= whole.end {
+        if watermark == Hlc::ZERO || from >= whole.end {
             return Ok(PurgeStep::default());
         }
-        let counted = self.counted();
-        let range = Range { db: None, from, end: whole.end, detail: Detail::Tombstone(&counted, horizon) };
+        let visibility = self.visibility();
+        let range =
+            ScanSpec { db: None, from, end: whole.end, detail: Detail::Tombstone(&visibility, watermark) };
         let mut step = PurgeStep::default();
-        let mut doomed: Vec<(u8, Vec<u8>)> = Vec::new();
-        step.next = scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |seen| {
-            step.looked_at = seen.keys;
-            if let Some((db, key, record)) = seen.found
-                && has_purgeable(&record, (seen.sibling_cells, seen.elements), horizon)
+        let mut candidates: Vec<(u8, Vec<u8>)> = Vec::new();
+        step.next = scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
+            step.scanned = key_info.keys;
+            if let Some((db, key, record)) = key_info.entry
+                && has_purgeable(&record, (key_info.sibling_cells, key_info.elements), watermark)
             {
-                doomed.push((db, key.to_vec()));
+                candidates.push((db, key.to_vec()));
             }
-            seen.keys < keys_max
+            key_info.keys < keys_max
         })?;
-        self.purge_keys(&doomed, horizon, &mut step)?;
+        self.purge_keys(&candidates, watermark, &mut step)?;
         Ok(step)
     }
 
@@ -116,7 +123,7 @@ impl Store {
             }
             match self.purge(slot, from, keys_max - keys) {
                 Ok(step) => {
-                    keys += step.looked_at;
+                    keys += step.scanned;
                     steps.push(step);
                 }
                 Err(error) if steps.is_empty() => return Err(error),
@@ -128,27 +135,27 @@ impl Store {
 
     fn purge_keys(
         &self,
-        doomed: &[(u8, Vec<u8>)],
-        horizon: Hlc,
+        candidates: &[(u8, Vec<u8>)],
+        watermark: Hlc,
         step: &mut PurgeStep,
     ) -> Result<(), StorageError> {
-        for (db, name) in doomed {
+        for (db, name) in candidates {
             let key = KeyRef::new(*db, name);
-            let mut found = Purgeable { is_cut: true, ..Purgeable::default() };
-            while std::mem::take(&mut found).is_cut {
+            let mut found = Purgeable { has_more: true, ..Purgeable::default() };
+            while std::mem::take(&mut found).has_more {
                 let find = |batch: &mut Batch| {
-                    found = self.find_purgeable(key, horizon, batch)?;
+                    found = self.find_purgeable(key, watermark, batch)?;
                     Ok(())
                 };
                 let removed =
-                    self.remove_rows(key, PASS_TRIES_MAX, find, |batch| self.write_removal(batch))?;
+                    self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_removal(batch))?;
                 step.busy += usize::from(removed.is_none());
                 if removed != Some(true) {
                     break;
                 }
                 step.rows += found.rows;
                 step.keys += usize::from(found.is_dead);
-                self.large.lock().remove(&key.hash64());
+                self.large_keys.lock().remove(&key.hash64());
             }
         }
         Ok(())
@@ -157,12 +164,12 @@ impl Store {
     /// Removes one batch of the elements of `key` that its register, of version `base`, supersedes. Needs no
     /// GC watermark, because the register stays.
     pub(super) fn remove_elements_until(&self, key: KeyRef<'_>, base: Version) -> Result<(), StorageError> {
-        let mut portion = 0..PORTION_ROWS;
-        let goes = |row: &Row<'_>| {
-            matches!(row.cell, Cell::Element { .. }) && row.version <= base && portion.next().is_some()
+        let mut budget = 0..BATCH_ROWS_MAX;
+        let should_delete = |row: &Row<'_>| {
+            matches!(row.cell, Cell::Element { .. }) && row.version <= base && budget.next().is_some()
         };
-        let find = |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, goes).map(drop);
-        self.remove_rows(key, PASS_TRIES_MAX, find, |batch| self.write_removal(batch)).map(drop)
+        let find = |batch: &mut Batch| delete_rows(self.engine.as_ref(), key, batch, should_delete).map(drop);
+        self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_removal(batch)).map(drop)
     }
 
     /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at the GC watermark
@@ -170,28 +177,28 @@ impl Store {
     fn find_purgeable(
         &self,
         key: KeyRef<'_>,
-        horizon: Hlc,
+        watermark: Hlc,
         batch: &mut Batch,
     ) -> Result<Purgeable, StorageError> {
         let engine = self.engine.as_ref();
-        let record = Large::open(engine, key, Version::ZERO)?.summary(|_, _| false)?.into_record();
-        let (mut doomed, mut last) = (0, None);
+        let record = LargeKeyReader::open(engine, key, Version::ZERO)?.summary(|_, _| false)?.into_record();
+        let (mut deleted, mut last) = (0, None);
         let rows = delete_rows(engine, key, batch, |row| {
             // Remove an element's older rows together with its tombstone, or the element would be
             // resurrected.
             let is_older = matches!(row.cell, Cell::Element { .. }) && last == Some(row.cell);
-            let goes =
-                is_older || doomed < PORTION_ROWS && row.version.hlc <= horizon && is_void(row, &record);
-            (doomed, last) = (doomed + usize::from(goes), goes.then_some(row.cell));
-            goes
+            let should_delete = is_older
+                || deleted < BATCH_ROWS_MAX && row.version.hlc <= watermark && is_superseded(row, &record);
+            (deleted, last) = (deleted + usize::from(should_delete), should_delete.then_some(row.cell));
+            should_delete
         })?;
-        let is_cut = doomed >= PORTION_ROWS;
-        if is_cut || !record.is_dead_at(horizon) {
-            return Ok(Purgeable { is_dead: false, is_cut, rows });
+        let has_more = deleted >= BATCH_ROWS_MAX;
+        if has_more || !record.is_dead_at(watermark) {
+            return Ok(Purgeable { is_dead: false, has_more, rows });
         }
         batch.clear();
-        let rows = delete_rows(engine, key, batch, |row| row.version.hlc <= horizon)?;
-        Ok(Purgeable { is_dead: true, is_cut, rows })
+        let rows = delete_rows(engine, key, batch, |row| row.version.hlc <= watermark)?;
+        Ok(Purgeable { is_dead: true, has_more, rows })
     }
 }
 
@@ -201,33 +208,37 @@ struct Purgeable {
     /// Whether the whole key is dead.
     is_dead: bool,
     /// Whether more rows may remain than fit in one batch.
-    is_cut: bool,
+    has_more: bool,
     rows: usize,
 }
 
 /// Whether the key of `record` has rows for tombstone GC to remove.
-fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), horizon: Hlc) -> bool {
+fn has_purgeable(record: &Record, (sibling_cells, elements): (usize, usize), watermark: Hlc) -> bool {
     let base = record.base();
-    let kept = record.elements().map_or(0, |elements| elements.rows().count());
-    if elements > kept || record.elements().is_some_and(|elements| elements.has_dead(horizon)) {
+    let retained = record.elements().map_or(0, |elements| elements.rows().count());
+    if elements > retained
+        || record.elements().is_some_and(|elements| elements.has_tombstones_up_to(watermark))
+    {
         return true;
     }
-    record.is_dead_at(horizon)
-        || sibling_cells > record.kept_sibling_cells()
-        || record.counters().any(|cell| cell.base < base && cell.version.hlc <= horizon)
+    record.is_dead_at(watermark)
+        || sibling_cells > record.sibling_cell_count()
+        || record.counters().any(|cell| cell.base < base && cell.version.hlc <= watermark)
 }
 
 /// Whether the rest of the key's `record` supersedes `row`: a counter based on an older register, or siblings
 /// that newer cells have replaced or descend from. (The owner of such a cell assigns its next row a version
 /// above any GC watermark, and derives the row from the superseding cells.)
-fn is_void(row: &Row<'_>, record: &Record) -> bool {
+fn is_superseded(row: &Row<'_>, record: &Record) -> bool {
     match (row.cell, row.body) {
         (Cell::Counter { .. }, Body::Counter { base, .. }) => base < record.base(),
-        (Cell::Siblings { actor }, _) => !record.keeps_siblings_of(actor),
+        (Cell::Siblings { actor }, _) => !record.has_sibling_cell_of(actor),
         // No replica has an older row that a tombstone must still suppress.
-        (Cell::Element { place }, body) => {
-            let is_taken = |elements: &Elements| elements.is_taken(place, row.version, body.bytes());
-            row.version <= record.base() || body == Body::Tombstone || record.elements().is_some_and(is_taken)
+        (Cell::Element { id }, body) => {
+            let is_trimmed = |elements: &Elements| elements.is_trimmed(id, row.version, body.bytes());
+            row.version <= record.base()
+                || body == Body::Tombstone
+                || record.elements().is_some_and(is_trimmed)
         }
         _ => false,
     }

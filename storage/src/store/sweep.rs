@@ -22,18 +22,18 @@
 use std::collections::BTreeSet;
 
 use super::Store;
-use super::hints::PASS_TRIES_MAX;
+use super::hints::PASS_ATTEMPTS_MAX;
 use crate::batch::Batch;
-use crate::census::Change;
-use crate::elements::{Elements, Place};
+use crate::elements::{ElementId, Elements};
 use crate::encode::{decode_row_key, decode_row_value, put_key, row_of};
 use crate::engine::{Advance, Tier};
 use crate::error::StorageError;
-use crate::expiry::{self, Due};
+use crate::expiry::{self, DueEntry};
 use crate::family::Family;
-use crate::horizon;
-use crate::key::{Extent, KeyRef};
-use crate::record::Life;
+use crate::flush_version;
+use crate::key::{KeyRef, Projection};
+use crate::key_counts::ExpiryTransition;
+use crate::record::EffectiveExpiry;
 use crate::row::{Body, Cell, Row};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
@@ -79,17 +79,17 @@ impl Store {
             next: (due.len() >= limit).then_some(SweepPass { after }),
             ..SweepStep::default()
         };
-        let (collections, due): (Vec<Due>, Vec<Due>) =
-            due.into_iter().partition(|due| due.cell == Cell::Element { place: Place::DEADLINE });
-        step.expired = self.still_there(collections)?;
-        let begun: Vec<&Due> = self.begin_sweeping(&due);
-        step.busy = due.len() - begun.len();
-        let _under_way = self.tree.marks.enter();
-        let horizons = self.horizons.all();
-        let swept = self.sweep_begun(&begun, now, &horizons);
-        let of_each = swept.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
+        let (collections, due): (Vec<DueEntry>, Vec<DueEntry>) =
+            due.into_iter().partition(|due| due.cell == Cell::Element { id: ElementId::EXPIRY });
+        step.expired = self.filter_existing(collections)?;
+        let acquired: Vec<&DueEntry> = self.begin_sweeping(&due);
+        step.busy = due.len() - acquired.len();
+        let _in_flight = self.tree.marks.enter();
+        let flush_versions = self.flush_versions.all();
+        let swept = self.sweep_acquired(&acquired, now, &flush_versions);
+        let results = swept.as_deref().unwrap_or_default().iter().copied().chain(std::iter::repeat(None));
         let mut changes = Vec::new();
-        for (due, of_row) in begun.into_iter().zip(of_each) {
+        for (due, result) in acquired.into_iter().zip(results) {
             if swept.is_err() {
                 // The engine's state is now unknown.
                 let key = KeyRef::new(due.db, &due.key);
@@ -97,31 +97,31 @@ impl Store {
                 continue;
             }
             let is_newest = self.end_sweeping(due);
-            let Some(Swept { freed, has_more, change }) = of_row else { continue };
+            let Some(Swept { freed, has_elements, change }) = result else { continue };
             step.swept += 1;
             step.bytes_freed += freed;
             if is_newest {
                 changes.push((KeyRef::new(due.db, &due.key).slot(), due.db, change));
             }
-            if has_more {
+            if has_elements {
                 step.expired.push((due.db, due.key.clone()));
             }
         }
-        self.census.apply(&changes, &horizons);
+        self.key_counts.apply(&changes, &flush_versions);
         swept.map(|_| step)
     }
 
     /// Returns those of `collections` that still exist, and deletes the index entries of the others.
-    fn still_there(&self, collections: Vec<Due>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
+    fn filter_existing(&self, collections: Vec<DueEntry>) -> Result<Vec<(u8, Vec<u8>)>, StorageError> {
         let (mut expired, mut batch) = (Vec::new(), Batch::default());
         for due in collections {
-            let record = self.read(KeyRef::new(due.db, &due.key).to(Extent::HEAD))?;
-            let is_due = |elements: &Elements| elements.version_of(Place::DEADLINE) == Some(due.version);
+            let record = self.read(KeyRef::new(due.db, &due.key).with_projection(Projection::NO_ELEMENTS))?;
+            let is_due = |elements: &Elements| elements.version_of(ElementId::EXPIRY) == Some(due.version);
             if record.elements().is_some_and(is_due) && record.is_live(UnixMillis(0)) {
                 expired.push((due.db, due.key));
             } else {
                 let mut entry = Vec::new();
-                expiry::put_due(&mut entry, &due);
+                expiry::put_index_key(&mut entry, &due);
                 batch.delete(Family::Expiry, &entry);
             }
         }
@@ -133,27 +133,27 @@ impl Store {
 
     /// Returns the entries of `due` whose cache group could be acquired exclusively, so that no rows of their
     /// keys are being removed concurrently.
-    fn begin_sweeping<'a>(&self, due: &'a [Due]) -> Vec<&'a Due> {
-        let mut held = BTreeSet::new();
-        let begins = |due: &&Due| {
+    fn begin_sweeping<'a>(&self, due: &'a [DueEntry]) -> Vec<&'a DueEntry> {
+        let mut held_groups = BTreeSet::new();
+        let try_acquire = |due: &&DueEntry| {
             let hash = KeyRef::new(due.db, &due.key).hash64();
-            let place = self.cache.place(hash);
-            if held.contains(&place) {
+            let group = self.cache.group_index(hash);
+            if held_groups.contains(&group) {
                 self.cache.begin(hash, true);
                 return true;
             }
-            let is_begun = self.begin_alone(hash, PASS_TRIES_MAX);
-            if is_begun {
-                held.insert(place);
+            let is_acquired = self.begin_exclusive(hash, PASS_ATTEMPTS_MAX);
+            if is_acquired {
+                held_groups.insert(group);
             }
-            is_begun
+            is_acquired
         };
-        due.iter().filter(begins).collect()
+        due.iter().filter(try_acquire).collect()
     }
 
     /// Ends the sweep of `due` in the cache. Returns whether its row was the newest, as far as the cache
     /// knows.
-    fn end_sweeping(&self, due: &Due) -> bool {
+    fn end_sweeping(&self, due: &DueEntry) -> bool {
         let key = KeyRef::new(due.db, &due.key);
         if due.cell == Cell::Register {
             let (cell, version, expiry) = (due.cell, due.version, Some(due.expiry));
@@ -166,20 +166,20 @@ impl Store {
     }
 
     /// Sweeps the rows of `acquired`. Returns the result for each.
-    fn sweep_begun(
+    fn sweep_acquired(
         &self,
-        begun: &[&Due],
+        acquired: &[&DueEntry],
         now: UnixMillis,
-        horizons: &[Version],
+        flush_versions: &[Version],
     ) -> Result<Vec<Option<Swept>>, StorageError> {
-        let (mut batch, mut swept) = (Batch::default(), Vec::with_capacity(begun.len()));
-        for due in begun {
+        let (mut batch, mut swept) = (Batch::default(), Vec::with_capacity(acquired.len()));
+        for due in acquired {
             // Delete the entry first, because sweeping the row may add its next entry.
             let mut entry = Vec::new();
-            expiry::put_due(&mut entry, due);
+            expiry::put_index_key(&mut entry, due);
             batch.delete(Family::Expiry, &entry);
-            let horizon = horizon::of(horizons, due.db);
-            swept.push(self.sweep_row(due, now, horizon, &mut batch)?);
+            let flush_version = flush_version::for_db(flush_versions, due.db);
+            swept.push(self.sweep_row(due, now, flush_version, &mut batch)?);
         }
         if !batch.is_empty() {
             self.write_removal(&mut batch)?;
@@ -191,24 +191,25 @@ impl Store {
     /// unswept value that has expired at `now`.
     fn sweep_row(
         &self,
-        due: &Due,
+        due: &DueEntry,
         now: UnixMillis,
-        horizon: Version,
+        flush_version: Version,
         batch: &mut Batch,
     ) -> Result<Option<Swept>, StorageError> {
         let key = KeyRef::new(due.db, &due.key);
         let mut start = Vec::new();
         put_key(&mut start, key);
-        let (mut swept, mut has_siblings, mut has_more) = (None, false, false);
+        let (mut swept, mut has_siblings, mut has_elements) = (None, false, false);
         // Whether the key's expiry was changed after this row.
-        let mut is_overruled = false;
+        let mut is_expiry_changed = false;
         self.engine.walk_key(&start, Tier::Disk, &mut |row_key, row_value| {
             let parts = decode_row_key(row_key)?;
             has_siblings |= matches!(parts.cell, Cell::Siblings { .. });
-            let is_of_string = matches!(parts.cell, Cell::Element { place } if place.is_of_string());
-            has_more |= is_of_string && parts.version > due.version;
-            is_overruled |=
-                parts.cell == Cell::Element { place: Place::DEADLINE } && parts.version > due.version;
+            let is_string_element =
+                matches!(parts.cell, Cell::Element { id: group } if group.is_string_element());
+            has_elements |= is_string_element && parts.version > due.version;
+            is_expiry_changed |=
+                parts.cell == Cell::Element { id: ElementId::EXPIRY } && parts.version > due.version;
             if parts.cell != due.cell {
                 return Ok(Advance::NextCell);
             }
@@ -220,22 +221,25 @@ impl Store {
             }
             let value = decode_row_value(row_value)?;
             let row = row_of(key, &parts, &value);
-            if row.version != due.version || is_overruled {
+            if row.version != due.version || is_expiry_changed {
                 return Ok(Advance::Stop);
             }
             let freed = match row.body {
-                Body::Value(bytes) | Body::Formed(_, bytes) => {
+                Body::Value(bytes) | Body::ValueWithEncoding(_, bytes) => {
                     batch.sweep(&Row { body: Body::Tombstone, ..row });
-                    Some((bytes.len() + value.in_parts) as u64)
+                    Some((bytes.len() + value.parts_bytes) as u64)
                 }
                 Body::Siblings { base, set } => sweep_siblings(&row, base, set, now, batch)?,
                 Body::Tombstone | Body::Counter { .. } => None,
             };
-            let before = (!has_siblings).then(|| Life::of_row(&row, horizon));
-            let change = before.map_or(Change::UNKNOWN, |_| Change { before, after: Life::NONE });
-            swept = freed.map(|freed| Swept { freed, change, has_more });
+            let before = (!has_siblings).then(|| EffectiveExpiry::from_row(&row, flush_version));
+            let change = before.map_or(ExpiryTransition::UNKNOWN, |_| ExpiryTransition {
+                before,
+                after: EffectiveExpiry::ABSENT,
+            });
+            swept = freed.map(|freed| Swept { freed, change, has_elements });
             // The row's parts follow.
-            Ok(if value.in_parts > 0 { Advance::NextCell } else { Advance::Stop })
+            Ok(if value.parts_bytes > 0 { Advance::NextCell } else { Advance::Stop })
         })?;
         Ok(swept)
     }
@@ -247,9 +251,9 @@ struct Swept {
     /// Number of bytes freed.
     freed: u64,
     /// Whether the row was a string that also has elements.
-    has_more: bool,
+    has_elements: bool,
     /// The change in the key's effective expiry, if this is its newest row.
-    change: Change,
+    change: ExpiryTransition,
 }
 
 /// Adds the sibling row `row` to `batch`, without the values that have expired at `now`.
@@ -261,10 +265,10 @@ fn sweep_siblings(
     batch: &mut Batch,
 ) -> Result<Option<u64>, StorageError> {
     let mut set =
-        SiblingSet::decode(set).map_err(|_| StorageError::damaged("malformed sibling set in a row"))?;
+        SiblingSet::decode(set).map_err(|_| StorageError::corrupt("malformed sibling set in a row"))?;
     let Some(freed) = set.sweep(now) else { return Ok(None) };
-    let mut left = Vec::new();
-    set.encode(&mut left);
-    batch.sweep(&Row { body: Body::Siblings { base, set: &left }, ..*row });
+    let mut encoded = Vec::new();
+    set.encode(&mut encoded);
+    batch.sweep(&Row { body: Body::Siblings { base, set: &encoded }, ..*row });
     Ok(Some(freed as u64))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::*;
 use crate::hints::{ExpiryPass, Hint};
 use crate::key::Slot;
-use crate::purge::PurgeHorizon;
+use crate::purge::GcWatermark;
 use crate::row::{Body, Cell, Row};
 use crate::slots::SlotSet;
 
@@ -69,32 +69,32 @@ fn own_cells_are_not_accepted_until_a_rejected_row_is_stored() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let body = Body::Counter { base: Version::ZERO, sum: 5 };
-    disk.set_room(Some(0));
-    let mut batch = store.batch().of_actor(7);
+    disk.set_free_bytes(Some(0));
+    let mut batch = store.batch().with_actor(7);
     batch.push(&Row { cell: Cell::Counter { actor: 7 }, ..row(b"c", 1, body) });
     store.commit(&mut batch).unwrap_err();
     assert!(!store.accepts_own_cells());
-    disk.set_room(None);
+    disk.set_free_bytes(None);
     store.maintain(0);
     assert!(store.accepts_own_cells());
 }
 
 /// Rejected rows are not stored and do not block the cache, and writes resume without reopening the store.
 #[test]
-fn a_full_disk_refuses_writes_until_there_is_room() {
+fn a_full_disk_rejects_writes_until_space_is_free() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
-    let counted = |hlc, sum| Row {
+    let counter_row = |hlc, sum| Row {
         cell: Cell::Counter { actor: 7 },
         ..row(b"c", hlc, Body::Counter { base: Version::ZERO, sum })
     };
     commit(&store, &[row(b"a", 1, Body::Value(b"1"))]).unwrap();
-    disk.set_room(Some(20));
-    let mut batch = store.batch().of_actor(7);
-    let foreign = Row { cell: Cell::Counter { actor: 8 }, ..counted(3, 1) };
-    [row(b"a", 2, Body::Value(b"2")), counted(2, 5), foreign].iter().for_each(|row| batch.push(row));
-    let refused = store.commit(&mut batch).unwrap_err();
-    assert!(matches!(refused, StorageError::Full { .. }), "{refused}");
+    disk.set_free_bytes(Some(20));
+    let mut batch = store.batch().with_actor(7);
+    let foreign = Row { cell: Cell::Counter { actor: 8 }, ..counter_row(3, 1) };
+    [row(b"a", 2, Body::Value(b"2")), counter_row(2, 5), foreign].iter().for_each(|row| batch.push(row));
+    let error = store.commit(&mut batch).unwrap_err();
+    assert!(matches!(error, StorageError::Full { .. }), "{error}");
     store.meta_put("start", b"2").unwrap();
     store.maintain(0);
     assert!(store.is_full() && store.poisoned().is_none());
@@ -102,12 +102,12 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
     assert_eq!(store.meta_get("start").unwrap().as_deref(), Some(&b"2"[..]));
 
     // Within the reserve the store reports that it is full, but accepts deletions, which free space.
-    disk.set_room(Some(500));
+    disk.set_free_bytes(Some(500));
     store.maintain(1_000);
     assert!(store.is_full());
     commit(&store, &[row(b"b", 2, Body::Tombstone)]).unwrap();
 
-    disk.set_room(None);
+    disk.set_free_bytes(None);
     store.maintain(0);
     assert!(!store.is_full());
     commit(&store, &[row(b"a", 3, Body::Value(b"3"))]).unwrap();
@@ -120,7 +120,7 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
 }
 
 #[test]
-fn crash_forgets_only_what_was_not_synced() {
+fn a_crash_loses_only_unsynced_writes() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     commit(&store, &[row(b"a", 1, Body::Value(b"1"))]).unwrap();
@@ -135,31 +135,31 @@ fn crash_forgets_only_what_was_not_synced() {
 
 /// Other operations on the store run on other threads, and workers must not wait for their disk I/O.
 #[test]
-fn commits_wait_for_no_read_and_no_sync_of_others() {
-    let horizon = PurgeHorizon { hidden: Hlc(5), counted: Hlc(5), purged: Hlc(5) };
+fn commits_do_not_wait_for_the_disk_io_of_other_operations() {
+    let watermark = GcWatermark { hidden: Hlc(5), counted: Hlc(5), purged: Hlc(5) };
     let slot = KeyRef::new(0, b"a").slot();
-    type Work = fn(&Store, Slot, PurgeHorizon);
-    let works: [(&str, Work); 8] = [
+    type Operation = fn(&Store, Slot, GcWatermark);
+    let operations: [(&str, Operation); 8] = [
         ("drop hints", |store, _, _| {
-            store.drop_hints(7, &[Hint { db: 0, key: b"a".into(), missed: Hlc(1), stamp: 1 }]).unwrap();
+            store.drop_hints(7, &[Hint { db: 0, key: b"a".into(), missed: Hlc(1), sequence: 1 }]).unwrap();
         }),
         ("expire hints", |store, _, _| drop(store.expire_hints(ExpiryPass::default(), Hlc(9), 9).unwrap())),
         ("clear marks", |store, slot, _| store.clear_marks(&[(slot, Hlc(1))]).unwrap()),
         ("delete fallback rows", |store, _, _| {
-            store.forget(KeyRef::new(0, b"b"), &Record::ABSENT).unwrap();
+            store.delete_fallback_rows(KeyRef::new(0, b"b"), &Record::ABSENT).unwrap();
         }),
         ("purge", |store, slot, _| {
             store.purge(slot, None, 9).unwrap();
         }),
-        ("raise GC watermarks", |store, slot, horizon| {
-            store.raise_purge_horizons(&[(slot + 1, horizon)]).unwrap();
+        ("raise GC watermarks", |store, slot, watermark| {
+            store.raise_gc_watermarks(&[(slot + 1, watermark)]).unwrap();
         }),
         ("set flush versions", |store, _, _| {
-            store.set_horizons(&[Version::ZERO, Version { hlc: Hlc(5), node: 1 }]).unwrap();
+            store.set_flush_versions(&[Version::ZERO, Version { hlc: Hlc(5), node: 1 }]).unwrap();
         }),
         ("put a metadata record", |store, _, _| store.meta_put("name", b"x").unwrap()),
     ];
-    for (name, work) in works {
+    for (name, operation) in operations {
         let disk = MemoryDisk::new();
         let store = Arc::new(Store::open_memory(&disk, &StoreOptions::new("")).unwrap());
         let mut batch = store.batch();
@@ -167,12 +167,12 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
         store.hint(&mut batch, 7, KeyRef::new(0, b"a"), Version { hlc: Hlc(1), node: 1 });
         store.commit(&mut batch).unwrap();
         store.mark_slots(&[(slot, Hlc(1))]).unwrap();
-        store.raise_purge_horizons(&[(slot, horizon)]).unwrap();
+        store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
 
         disk.set_hanging(true);
         let worker = thread::spawn({
             let store = Arc::clone(&store);
-            move || work(&store, slot, horizon)
+            move || operation(&store, slot, watermark)
         });
         while disk.waiting() == 0 {
             assert!(!worker.is_finished(), "{name}: finished without disk I/O");
@@ -202,13 +202,13 @@ fn commits_wait_for_no_read_and_no_sync_of_others() {
 }
 
 #[test]
-fn what_others_store_is_covered_by_the_clock_mark_too() {
+fn the_clock_mark_covers_timestamps_of_rows_stored_on_other_nodes() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
-    let stamp = Hlc::from_millis(7_000);
-    store.persist_clock(stamp).unwrap();
+    let timestamp = Hlc::from_millis(7_000);
+    store.persist_clock(timestamp).unwrap();
     let mark = store.clock_mark();
-    assert!(mark >= stamp);
+    assert!(mark >= timestamp);
     store.persist_clock(mark).unwrap();
     assert_eq!(store.clock_mark(), mark, "a timestamp at the mark does not raise it");
     drop(store);
@@ -229,7 +229,7 @@ fn clock_mark_is_never_behind_a_stored_row() {
 }
 
 #[test]
-fn read_that_would_touch_the_disk_answers_none() {
+fn a_memory_only_read_returns_none_if_it_needs_the_disk() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     commit(&store, &[row(b"a", 1, Body::Value(b"1"))]).unwrap();
@@ -242,16 +242,16 @@ fn read_that_would_touch_the_disk_answers_none() {
 }
 
 #[test]
-fn horizons_are_durable_and_never_fall() {
+fn flush_versions_are_durable_and_never_decrease() {
     let disk = MemoryDisk::new();
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     let version = |hlc| Version { hlc: Hlc(hlc), node: 9 };
-    store.set_horizons(&[version(10)]).unwrap();
-    store.set_horizons(&[version(4), version(7)]).unwrap();
+    store.set_flush_versions(&[version(10)]).unwrap();
+    store.set_flush_versions(&[version(4), version(7)]).unwrap();
     disk.crash(0);
     let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
     assert_eq!(
-        [store.horizon(0), store.horizon(1), store.horizon(2)],
+        [store.flush_version(0), store.flush_version(1), store.flush_version(2)],
         [version(10), version(7), Version::ZERO]
     );
     commit(&store, &[row(b"a", 9, Body::Value(b"old")), row(b"b", 11, Body::Value(b"new"))]).unwrap();
@@ -268,20 +268,20 @@ fn a_repair_of_a_long_name_is_committed_in_bounded_parts() {
     let name = vec![b'k'; 1 << 20];
     let key = KeyRef::new(0, &name);
     let rows = (0..70).map(|at| {
-        let cell = Cell::Element { place: crate::Place { kind: crate::Kind::List, at } };
+        let cell = Cell::Element { id: crate::ElementId { kind: crate::ElementKind::List, raw: at } };
         Row { key, cell, ..row(b"", 1, Body::Value(b"\0v")) }
     });
     let mut batch = store.batch();
     store.push_in_parts(&mut batch, rows).unwrap();
     assert_eq!(batch.len(), 70 - (crate::REPEATED_NAME_BYTES_MAX >> 20));
     store.commit(&mut batch).unwrap();
-    assert_eq!(store.read(key).unwrap().elements().unwrap().len(crate::Kind::List), 70);
+    assert_eq!(store.read(key).unwrap().elements().unwrap().len(crate::ElementKind::List), 70);
 }
 
 #[test]
 fn readers_of_a_sparse_string_do_not_leave_it_assembled_in_the_cache() {
     let store = Store::open_memory(&MemoryDisk::new(), &StoreOptions::new("")).unwrap();
-    let cell = Cell::Element { place: crate::Place::chunk(1_000) };
+    let cell = Cell::Element { id: crate::ElementId::chunk(1_000) };
     let chunk = Row { cell, ..row(b"k", 1, Body::Value(b"\0x")) };
     commit(&store, &[chunk]).unwrap();
     let records = [(); 3].map(|()| store.read(chunk.key).unwrap());

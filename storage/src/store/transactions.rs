@@ -35,10 +35,10 @@ mod tests {
         let disk = MemoryDisk::new();
         let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();
         let mut batch = store.batch();
-        batch.log(b"a", Some(b"1"));
-        batch.log(b"b", Some(b"2"));
+        batch.put_transaction_entry(b"a", Some(b"1"));
+        batch.put_transaction_entry(b"b", Some(b"2"));
         store.commit(&mut batch).unwrap();
-        batch.log(b"a", None);
+        batch.put_transaction_entry(b"a", None);
         store.commit(&mut batch).unwrap();
         drop(store);
         let store = Store::open_memory(&disk, &StoreOptions::new("")).unwrap();

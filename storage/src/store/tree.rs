@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 
 use super::Store;
 use crate::batch::Batch;
-use crate::counted::Counted;
 use crate::engine::Advance;
 use crate::error::StorageError;
 use crate::family::Family;
@@ -14,8 +13,9 @@ use crate::key::{SLOTS, Slot};
 use crate::slots::SlotSet;
 use crate::tree::hashing;
 use crate::tree::leaves::{DEPTH_MAX, Head, Leaves, head_key, leaves_key};
-use crate::tree::marks::{Mask, SEGMENTS_PER_SLOT, decode_mark, place_of};
-use crate::tree::{KeyStates, PrefixRange, RangeSum, RecordPage, TreeStats, put_stale};
+use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask, decode_mark, slot_and_bit};
+use crate::tree::{KeyStates, PrefixRange, RangeDigest, RecordPage, TreeStats, put_stale};
+use crate::visibility::Visibility;
 
 /// Approximate number of segments hashed per step. Each step ends one commit generation and writes one batch.
 const STEP_SEGMENTS_MAX: usize = 1_024;
@@ -23,12 +23,12 @@ const STEP_SEGMENTS_MAX: usize = 1_024;
 const STEP_KEYS_MAX: u64 = 100_000;
 /// Maximum number of attempts at a step, which is repeated if a flush version or GC watermark advances during
 /// it.
-const TRIES_MAX: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 
 /// The result of one hashing step, before it is stored.
 struct Hashed {
     /// The flush versions and GC watermarks used for hashing.
-    counted: Counted,
+    visibility: Visibility,
     /// The new digests, and the deletion of the dirty marks.
     batch: Batch,
     heads: Vec<(Slot, Head)>,
@@ -40,11 +40,11 @@ impl Store {
     /// The Merkle digest of each of `ranges`, after rehashing their dirty segments. May block on disk I/O.
     /// Takes time proportional to the dirty data, plus the keys of any leaf that a range boundary cuts
     /// through.
-    pub fn tree_sums(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeSum>, StorageError> {
-        let _whole = self.replacing.read();
+    pub fn range_digests(&self, ranges: &[PrefixRange]) -> Result<Vec<RangeDigest>, StorageError> {
+        let _replacing = self.replacing.read();
         let _exclusive = self.tree.hashing.lock();
-        for _ in 0..TRIES_MAX {
-            let dirty = self.dirty_of(ranges);
+        for _ in 0..ATTEMPTS_MAX {
+            let dirty = self.dirty_segments(ranges);
             if dirty.is_empty() {
                 break;
             }
@@ -52,14 +52,14 @@ impl Store {
                 self.hash(&step)?;
             }
         }
-        ranges.iter().map(|range| self.sum_of(*range)).collect()
+        ranges.iter().map(|range| self.digest_of(*range)).collect()
     }
 
     /// The state of each key of `range`, in ring order. A page ends at a prefix boundary once `keys_max` keys
     /// were scanned. Always makes progress. May block on disk I/O.
     pub fn key_states(&self, range: PrefixRange, keys_max: usize) -> Result<KeyStates, StorageError> {
-        let _whole = self.replacing.read();
-        hashing::states(self.engine.as_ref(), &self.counted(), range, keys_max)
+        let _replacing = self.replacing.read();
+        hashing::states(self.engine.as_ref(), &self.visibility(), range, keys_max)
     }
 
     /// The records of the keys of `range` whose [`hash64`](crate::KeyRef::hash64) is in `hashes`, which must
@@ -71,24 +71,24 @@ impl Store {
         hashes: &[u64],
         bytes_max: usize,
     ) -> Result<RecordPage, StorageError> {
-        let _whole = self.replacing.read();
-        hashing::records(self.engine.as_ref(), &self.counted(), range, hashes, bytes_max)
+        let _replacing = self.replacing.read();
+        hashing::records(self.engine.as_ref(), &self.visibility(), range, hashes, bytes_max)
     }
 
     /// Rehashes up to `segments` dirty segments, rounded up to the end of a slot, continuing around the ring
     /// from the previous call. Returns the number left. May block on disk I/O. For tests, benchmarks and
     /// maintenance: a node otherwise hashes [on demand](Store::range_digests).
     pub fn refresh_tree(&self, segments: usize) -> Result<usize, StorageError> {
-        let mut left = segments;
-        while left > 0 {
-            let _whole = self.replacing.read();
+        let mut remaining = segments;
+        while remaining > 0 {
+            let _replacing = self.replacing.read();
             let _exclusive = self.tree.hashing.lock();
-            let step = self.next_step(left.min(STEP_SEGMENTS_MAX));
+            let step = self.next_step(remaining.min(STEP_SEGMENTS_MAX));
             if step.is_empty() {
                 break;
             }
             self.hash(&step)?;
-            left = left.saturating_sub(segments_in(&step));
+            remaining = remaining.saturating_sub(segments_in(&step));
         }
         Ok(usize::try_from(self.tree.marks.count()).unwrap_or(usize::MAX))
     }
@@ -98,20 +98,20 @@ impl Store {
         self.tree.stats()
     }
 
-    pub(super) fn counted(&self) -> Counted {
-        Counted {
-            horizons: self.horizons.all(),
-            purge: self.purge.all(),
+    pub(super) fn visibility(&self) -> Visibility {
+        Visibility {
+            flush_versions: self.flush_versions.all(),
+            gc_watermarks: self.gc_watermarks.all(),
             large_elements: self.large_elements,
         }
     }
 
     /// The dirty segments that overlap `ranges`.
-    fn dirty_of(&self, ranges: &[PrefixRange]) -> Vec<(Slot, Mask)> {
+    fn dirty_segments(&self, ranges: &[PrefixRange]) -> Vec<(Slot, SegmentMask)> {
         let stale = self.tree.stale.lock();
-        let mut dirty: BTreeMap<Slot, Mask> = BTreeMap::new();
+        let mut dirty: BTreeMap<Slot, SegmentMask> = BTreeMap::new();
         for (slot, from, end) in ranges.iter().flat_map(|range| range.slots()) {
-            let mask = self.dirty_in(slot, &stale, touched(from, end));
+            let mask = self.dirty_in(slot, &stale, overlapping_segments(from, end));
             if mask != 0 {
                 *dirty.entry(slot).or_default() |= mask;
             }
@@ -121,13 +121,13 @@ impl Store {
 
     /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because only a full
     /// rehash clears that state.
-    fn dirty_in(&self, slot: Slot, stale: &SlotSet, asked: Mask) -> Mask {
-        if stale.contains(slot) { Mask::MAX } else { self.tree.marks.of(slot) & asked }
+    fn dirty_in(&self, slot: Slot, stale: &SlotSet, requested: SegmentMask) -> SegmentMask {
+        if stale.contains(slot) { SegmentMask::MAX } else { self.tree.marks.dirty_mask(slot) & requested }
     }
 
     /// Splits the dirty segments into steps.
-    fn steps_of(&self, dirty: Vec<(Slot, Mask)>) -> Vec<Vec<(Slot, Mask)>> {
-        let mut steps: Vec<Vec<(Slot, Mask)>> = vec![Vec::new()];
+    fn steps_of(&self, dirty: Vec<(Slot, SegmentMask)>) -> Vec<Vec<(Slot, SegmentMask)>> {
+        let mut steps: Vec<Vec<(Slot, SegmentMask)>> = vec![Vec::new()];
         let (mut segments, mut keys) = (0, 0);
         for (slot, mask) in dirty {
             if segments >= STEP_SEGMENTS_MAX || keys >= STEP_KEYS_MAX {
@@ -144,19 +144,19 @@ impl Store {
     }
 
     /// Estimated number of keys in the segments `mask` of `slot`.
-    fn keys_in(&self, slot: Slot, mask: Mask) -> u64 {
+    fn keys_in(&self, slot: Slot, mask: SegmentMask) -> u64 {
         self.tree.head(slot).sum.keys * u64::from(mask.count_ones()) / u64::from(SEGMENTS_PER_SLOT)
     }
 
     /// The next dirty segments around the ring, in whole slots, until `segments_max` or the key limit of a
     /// step is reached.
-    fn next_step(&self, segments_max: usize) -> Vec<(Slot, Mask)> {
-        let start = self.tree.hand.load(Ordering::Relaxed);
+    fn next_step(&self, segments_max: usize) -> Vec<(Slot, SegmentMask)> {
+        let start = self.tree.next_slot.load(Ordering::Relaxed);
         let stale = self.tree.stale.lock();
         let (mut step, mut segments, mut keys) = (Vec::new(), 0, 0);
         for offset in 0..u32::from(SLOTS) {
             let Ok(slot) = Slot::try_from((start + offset) % u32::from(SLOTS)) else { continue };
-            let mask = self.dirty_in(slot, &stale, Mask::MAX);
+            let mask = self.dirty_in(slot, &stale, SegmentMask::MAX);
             if mask == 0 {
                 continue;
             }
@@ -168,7 +168,7 @@ impl Store {
             }
         }
         if let Some((last, _)) = step.last() {
-            self.tree.hand.store((u32::from(*last) + 1) % u32::from(SLOTS), Ordering::Relaxed);
+            self.tree.next_slot.store((u32::from(*last) + 1) % u32::from(SLOTS), Ordering::Relaxed);
         }
         step.sort_unstable();
         step
@@ -177,12 +177,12 @@ impl Store {
     /// Hashes `wanted`, a list of dirty segments sorted by slot, and stores the digests. On failure, or if a
     /// flush version or GC watermark advances concurrently, nothing changes and all segments stay dirty. The
     /// caller must hold the hashing lock.
-    fn hash(&self, wanted: &[(Slot, Mask)]) -> Result<(), StorageError> {
+    fn hash(&self, wanted: &[(Slot, SegmentMask)]) -> Result<(), StorageError> {
         self.check_poison()?;
         let ended = self.tree.marks.take(wanted);
         let result = self.hash_taken(wanted).and_then(|mut hashed| {
             self.delete_marks(wanted, ended, &mut hashed.batch)?;
-            self.store_sums(wanted, hashed)
+            self.store_digests(wanted, hashed)
         });
         if !matches!(result, Ok(true)) {
             self.tree.marks.set(wanted.iter().copied());
@@ -191,11 +191,11 @@ impl Store {
     }
 
     /// Hashes segments that were taken from the dirty set.
-    fn hash_taken(&self, wanted: &[(Slot, Mask)]) -> Result<Hashed, StorageError> {
+    fn hash_taken(&self, wanted: &[(Slot, SegmentMask)]) -> Result<Hashed, StorageError> {
         let mut hashed =
-            Hashed { counted: self.counted(), batch: Batch::default(), heads: Vec::new(), keys: 0 };
+            Hashed { visibility: self.visibility(), batch: Batch::default(), heads: Vec::new(), keys: 0 };
         for (slot, mask) in wanted {
-            let leaves = self.hash_slot(*slot, *mask, &hashed.counted, &mut hashed.keys)?;
+            let leaves = self.hash_slot(*slot, *mask, &hashed.visibility, &mut hashed.keys)?;
             hashed.heads.push((*slot, put_slot(&mut hashed.batch, *slot, &leaves)));
         }
         Ok(hashed)
@@ -203,19 +203,23 @@ impl Store {
 
     /// Writes the digests and deletes the dirty marks. Returns `false`, and writes nothing, if a flush
     /// version or GC watermark has advanced.
-    fn store_sums(&self, wanted: &[(Slot, Mask)], mut hashed: Hashed) -> Result<bool, StorageError> {
+    fn store_digests(
+        &self,
+        wanted: &[(Slot, SegmentMask)],
+        mut hashed: Hashed,
+    ) -> Result<bool, StorageError> {
         let mut stale = self.tree.stale.lock();
-        if !self.counted().is(&hashed.counted) {
+        if !self.visibility().is_same_snapshot(&hashed.visibility) {
             return Ok(false);
         }
-        let mut fresh = stale.clone();
-        let whole = wanted.iter().filter(|(_, mask)| *mask == Mask::MAX);
-        if whole.fold(false, |changed, (slot, _)| fresh.remove(*slot) | changed) {
-            put_stale(&fresh, &mut hashed.batch);
+        let mut remaining_stale = stale.clone();
+        let whole = wanted.iter().filter(|(_, mask)| *mask == SegmentMask::MAX);
+        if whole.fold(false, |changed, (slot, _)| remaining_stale.remove(*slot) | changed) {
+            put_stale(&remaining_stale, &mut hashed.batch);
         }
         self.check_poison()?;
         self.engine.write(hashed.batch.encoded(), false).map_err(|error| self.fail(&error))?;
-        *stale = fresh;
+        *stale = remaining_stale;
         self.tree.set_heads(hashed.heads);
         self.tree.note_hashed(segments_in(wanted) as u64, hashed.keys);
         Ok(true)
@@ -224,28 +228,28 @@ impl Store {
     fn hash_slot(
         &self,
         slot: Slot,
-        mask: Mask,
-        counted: &Counted,
+        mask: SegmentMask,
+        visibility: &Visibility,
         keys: &mut u64,
     ) -> Result<Leaves, StorageError> {
-        if mask != Mask::MAX
-            && let Some(leaves) = self.hash_part(slot, mask, counted, keys)?
+        if mask != SegmentMask::MAX
+            && let Some(leaves) = self.hash_part(slot, mask, visibility, keys)?
         {
             return Ok(leaves);
         }
         // Every prefix that has keys: at most 2^18 of them.
-        let mut prefixes: Vec<(u32, RangeSum)> = Vec::new();
+        let mut prefixes: Vec<(u32, RangeDigest)> = Vec::new();
         let whole = PrefixRange::of_slot(slot);
-        hashing::each_hash(self.engine.as_ref(), counted, whole, |prefix, hash| {
+        hashing::each_hash(self.engine.as_ref(), visibility, whole, |prefix, hash| {
             let offset = offset_of(prefix);
-            let sum = RangeSum { sum: hash, keys: 1 };
+            let sum = RangeDigest { sum: hash, keys: 1 };
             match prefixes.last_mut().filter(|last| last.0 == offset) {
                 Some(last) => last.1 += sum,
                 None => prefixes.push((offset, sum)),
             }
             *keys += 1;
         })?;
-        Ok(Leaves::of_prefixes(&prefixes))
+        Ok(Leaves::from_prefixes(&prefixes))
     }
 
     /// Rehashes the leaves that `mask` overlaps. Returns `None` if the whole slot must be hashed: it has only
@@ -253,8 +257,8 @@ impl Store {
     fn hash_part(
         &self,
         slot: Slot,
-        mask: Mask,
-        counted: &Counted,
+        mask: SegmentMask,
+        visibility: &Visibility,
         keys: &mut u64,
     ) -> Result<Option<Leaves>, StorageError> {
         let head = self.tree.head(slot);
@@ -263,12 +267,12 @@ impl Store {
         }
         let mut leaves = match self.leaves(slot, head) {
             Ok(leaves) => leaves,
-            Err(StorageError::Damaged { .. }) => return Ok(None),
+            Err(StorageError::Corrupt { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
-        for (from, end) in leaves.empty_touched(mask) {
-            hashing::each_hash(self.engine.as_ref(), counted, part(slot, from, end), |prefix, hash| {
-                leaves.add(offset_of(prefix), RangeSum { sum: hash, keys: 1 });
+        for (from, end) in leaves.clear_overlapping(mask) {
+            hashing::each_hash(self.engine.as_ref(), visibility, part(slot, from, end), |prefix, hash| {
+                leaves.add(offset_of(prefix), RangeDigest { sum: hash, keys: 1 });
                 *keys += 1;
             })?;
         }
@@ -284,7 +288,7 @@ impl Store {
     /// Adds the deletion of the dirty marks of `wanted`, up to generation `ended`.
     fn delete_marks(
         &self,
-        wanted: &[(Slot, Mask)],
+        wanted: &[(Slot, SegmentMask)],
         ended: u64,
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
@@ -294,7 +298,7 @@ impl Store {
         let (start, end) = (start.to_be_bytes(), end.to_be_bytes());
         self.engine.walk_range(Family::Dirty, &start, Some(&end), &mut |key, _| {
             let (segment, generation) = decode_mark(key)?;
-            let (slot, bit) = place_of(segment);
+            let (slot, bit) = slot_and_bit(segment);
             let is_taken = wanted
                 .binary_search_by_key(&slot, |(slot, _)| *slot)
                 .is_ok_and(|at| wanted.get(at).is_some_and(|(_, mask)| mask & bit != 0));
@@ -305,32 +309,38 @@ impl Store {
         })
     }
 
-    fn sum_of(&self, range: PrefixRange) -> Result<RangeSum, StorageError> {
-        let mut total = RangeSum::default();
+    fn digest_of(&self, range: PrefixRange) -> Result<RangeDigest, StorageError> {
+        let mut total = RangeDigest::default();
         for (slot, from, end) in range.slots() {
             let head = self.tree.head(slot);
             total += if (from, end) == (0, 1 << DEPTH_MAX) || head.sum.keys == 0 {
                 head.sum
             } else {
-                self.sum_of_part(slot, head, from, end)?
+                self.digest_of_part(slot, head, from, end)?
             };
         }
         Ok(total)
     }
 
-    fn sum_of_part(&self, slot: Slot, head: Head, from: u32, end: u32) -> Result<RangeSum, StorageError> {
+    fn digest_of_part(
+        &self,
+        slot: Slot,
+        head: Head,
+        from: u32,
+        end: u32,
+    ) -> Result<RangeDigest, StorageError> {
         let leaves = match self.leaves(slot, head) {
             Ok(leaves) => leaves,
-            Err(StorageError::Damaged { .. }) => {
-                self.tree.make_stale(&[slot], Batch::default(), |batch| self.write_document(batch))?;
-                self.hash(&[(slot, Mask::MAX)])?;
+            Err(StorageError::Corrupt { .. }) => {
+                self.tree.make_stale(&[slot], Batch::default(), |batch| self.write_meta(batch))?;
+                self.hash(&[(slot, SegmentMask::MAX)])?;
                 self.leaves(slot, self.tree.head(slot))?
             }
             Err(error) => return Err(error),
         };
-        let (mut sum, cut) = leaves.sum_of(from, end);
-        for (from, end) in cut {
-            sum += hashing::sum_of(self.engine.as_ref(), &self.counted(), part(slot, from, end))?;
+        let (mut sum, partial) = leaves.digest_of(from, end);
+        for (from, end) in partial {
+            sum += hashing::digest_of(self.engine.as_ref(), &self.visibility(), part(slot, from, end))?;
         }
         Ok(sum)
     }
@@ -357,12 +367,12 @@ fn put_slot(batch: &mut Batch, slot: Slot, leaves: &Leaves) -> Head {
 }
 
 /// The segments of a slot that overlap the offsets `from..end`.
-fn touched(from: u32, end: u32) -> Mask {
+fn overlapping_segments(from: u32, end: u32) -> SegmentMask {
     let width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
     (from / width..end.div_ceil(width)).fold(0, |mask, segment| mask | 1 << segment)
 }
 
-fn segments_in(step: &[(Slot, Mask)]) -> usize {
+fn segments_in(step: &[(Slot, SegmentMask)]) -> usize {
     step.iter().map(|(_, mask)| mask.count_ones() as usize).sum()
 }
 

@@ -1,25 +1,26 @@
 //! Computes Merkle digests and key states from the rows of a range.
 
-use crate::counted::Counted;
 use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::key::KeyRef;
 use crate::record::{Record, mix};
-use crate::scan::{self, Detail, Range};
-use crate::tree::{KeyState, KeyStates, PrefixRange, RangeSum, RecordPage};
+use crate::scan::{self, Detail, ScanSpec};
+use crate::tree::{KeyState, KeyStates, PrefixRange, RangeDigest, RecordPage};
 use crate::version::UnixMillis;
+use crate::visibility::Visibility;
 
 /// A collection is large if its elements take more bytes than this, or if it has many elements.
 const LARGE_BYTES: usize = 64 << 10;
 
-impl Counted {
+impl Visibility {
     /// The state of `key`; `None` if it is equivalent to an absent key.
-    fn state(&self, key: KeyRef<'_>, record: Record, has_many: bool) -> Option<KeyState> {
-        let record = self.alive(key.slot(), record);
-        let horizon = self.horizon(key.db);
-        let digest = record.state_digest(horizon)?;
-        let is_live = record.under_horizon(horizon).is_live(UnixMillis(0));
-        let is_large = has_many || record.elements().is_some_and(|elements| elements.bytes() > LARGE_BYTES);
+    fn state(&self, key: KeyRef<'_>, record: Record, has_many_elements: bool) -> Option<KeyState> {
+        let record = self.apply_gc_watermark(key.slot(), record);
+        let flush_version = self.flush_version(key.db);
+        let digest = record.state_digest(flush_version)?;
+        let is_live = record.apply_flush_version(flush_version).is_live(UnixMillis(0));
+        let is_large =
+            has_many_elements || record.elements().is_some_and(|elements| elements.bytes() > LARGE_BYTES);
         Some(KeyState { hash: key.hash64(), digest, newest: record.newest_version(), is_live, is_large })
     }
 }
@@ -27,12 +28,14 @@ impl Counted {
 /// Visits the prefix and hash of every key of `range` that has a state, in order.
 pub(crate) fn each_hash(
     engine: &dyn Engine,
-    counted: &Counted,
+    visibility: &Visibility,
     range: PrefixRange,
     mut visit: impl FnMut(u32, u64),
 ) -> Result<(), StorageError> {
-    each_key(engine, range, Detail::Digest(counted), &|_, _| true, &mut |key, record, _| {
-        if let Some(digest) = counted.alive(key.slot(), record).state_digest(counted.horizon(key.db)) {
+    each_key(engine, range, Detail::Digest(visibility), &|_, _| true, &mut |key, record, _| {
+        if let Some(digest) =
+            visibility.apply_gc_watermark(key.slot(), record).state_digest(visibility.flush_version(key.db))
+        {
             visit(key.prefix(), mix(mix(0, key.hash64()), digest));
         }
         true
@@ -41,13 +44,13 @@ pub(crate) fn each_hash(
 }
 
 /// The Merkle digest of `range`, computed from its rows.
-pub(crate) fn sum_of(
+pub(crate) fn digest_of(
     engine: &dyn Engine,
-    counted: &Counted,
+    visibility: &Visibility,
     range: PrefixRange,
-) -> Result<RangeSum, StorageError> {
-    let mut total = RangeSum::default();
-    each_hash(engine, counted, range, |_, hash| total += RangeSum { sum: hash, keys: 1 })?;
+) -> Result<RangeDigest, StorageError> {
+    let mut total = RangeDigest::default();
+    each_hash(engine, visibility, range, |_, hash| total += RangeDigest { sum: hash, keys: 1 })?;
     Ok(total)
 }
 
@@ -55,7 +58,7 @@ pub(crate) fn sum_of(
 /// including those without a state.
 pub(crate) fn states(
     engine: &dyn Engine,
-    counted: &Counted,
+    visibility: &Visibility,
     range: PrefixRange,
     keys_max: usize,
 ) -> Result<KeyStates, StorageError> {
@@ -63,10 +66,10 @@ pub(crate) fn states(
     let next = each_key(
         engine,
         range,
-        Detail::Digest(counted),
+        Detail::Digest(visibility),
         &|_, _| true,
         &mut |key, record, (keys, is_large)| {
-            states.extend(counted.state(key, record, is_large));
+            states.extend(visibility.state(key, record, is_large));
             keys < keys_max
         },
     )?;
@@ -77,7 +80,7 @@ pub(crate) fn states(
 /// boundary once they take `bytes_max` bytes.
 pub(crate) fn records(
     engine: &dyn Engine,
-    counted: &Counted,
+    visibility: &Visibility,
     range: PrefixRange,
     hashes: &[u64],
     bytes_max: usize,
@@ -86,10 +89,10 @@ pub(crate) fn records(
     let mut bytes = 0;
     let wanted = |db, key: &[u8]| hashes.binary_search(&KeyRef::new(db, key).hash64()).is_ok();
     let next = each_key(engine, range, Detail::Values, &wanted, &mut |key, record, _| {
-        let horizon = counted.horizon(key.db);
-        let record = counted.alive(key.slot(), record);
-        if record.state_digest(horizon).is_some() {
-            let record = record.under_horizon(horizon);
+        let flush_version = visibility.flush_version(key.db);
+        let record = visibility.apply_gc_watermark(key.slot(), record);
+        if record.state_digest(flush_version).is_some() {
+            let record = record.apply_flush_version(flush_version);
             bytes += key.key.len() + record.bytes();
             entries.push((key.db, key.key.to_vec(), record));
         }
@@ -107,9 +110,9 @@ fn each_key(
     wanted: &dyn Fn(u8, &[u8]) -> bool,
     visit: &mut impl FnMut(KeyRef<'_>, Record, (usize, bool)) -> bool,
 ) -> Result<Option<u64>, StorageError> {
-    let range = Range { db: None, from: range.from, end: range.end, detail };
-    scan::each_key(engine, range, wanted, &mut |seen| {
-        let Some((db, key, record)) = seen.found else { return true };
-        visit(KeyRef::new(db, key), record, (seen.keys, seen.is_large))
+    let range = ScanSpec { db: None, from: range.from, end: range.end, detail };
+    scan::each_key(engine, range, wanted, &mut |key_info| {
+        let Some((db, key, record)) = key_info.entry else { return true };
+        visit(KeyRef::new(db, key), record, (key_info.keys, key_info.is_large))
     })
 }

@@ -11,8 +11,8 @@
 use crate::encode::{put_varint, take_varint};
 use crate::error::StorageError;
 use crate::key::Slot;
-use crate::tree::RangeSum;
-use crate::tree::marks::{Mask, SEGMENTS_PER_SLOT};
+use crate::tree::RangeDigest;
+use crate::tree::marks::{SEGMENTS_PER_SLOT, SegmentMask};
 
 /// Average number of keys per leaf above which a slot's tree gets deeper.
 const LEAF_KEYS: u64 = 64;
@@ -30,7 +30,7 @@ const KEY_BYTES: u64 = 3;
 /// The root of a slot's tree, which is kept in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Head {
-    pub(crate) sum: RangeSum,
+    pub(crate) sum: RangeDigest,
     pub(crate) depth: u8,
     leaves_bytes: u32,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Head {
 pub(crate) struct Leaves {
     depth: u8,
     /// 2^depth sums.
-    sums: Vec<RangeSum>,
+    sums: Vec<RangeDigest>,
 }
 
 /// The key of a slot's head in the tree family.
@@ -99,16 +99,16 @@ impl Head {
         let (keys, rest) = take_varint(rest)?;
         let (sum, rest) = rest.split_first_chunk::<8>()?;
         let (leaves_bytes, rest) = take_varint(rest)?;
-        let sum = RangeSum { sum: u64::from_le_bytes(*sum), keys: keys as u64 };
-        let is_whole = depth <= DEPTH_MAX && keys > 0 && rest.is_empty();
-        is_whole.then_some(Head { sum, depth, leaves_bytes: u32::try_from(leaves_bytes).ok()? })
+        let sum = RangeDigest { sum: u64::from_le_bytes(*sum), keys: keys as u64 };
+        let is_valid = depth <= DEPTH_MAX && keys > 0 && rest.is_empty();
+        is_valid.then_some(Head { sum, depth, leaves_bytes: u32::try_from(leaves_bytes).ok()? })
     }
 }
 
 impl Leaves {
     /// Builds a slot's tree from the digests of its prefixes, given as (offset in the slot, digest) in
     /// ascending order.
-    pub(crate) fn of_prefixes(prefixes: &[(u32, RangeSum)]) -> Leaves {
+    pub(crate) fn from_prefixes(prefixes: &[(u32, RangeDigest)]) -> Leaves {
         let keys = prefixes.iter().map(|(_, sum)| sum.keys).sum();
         let mut leaves = Leaves::empty(depth_for(keys));
         for (offset, sum) in prefixes {
@@ -118,11 +118,11 @@ impl Leaves {
     }
 
     fn empty(depth: u8) -> Leaves {
-        Leaves { depth, sums: vec![RangeSum::default(); 1 << depth] }
+        Leaves { depth, sums: vec![RangeDigest::default(); 1 << depth] }
     }
 
     /// Adds `sum` to the leaf that contains the prefix at `offset` in the slot.
-    pub(crate) fn add(&mut self, offset: u32, sum: RangeSum) {
+    pub(crate) fn add(&mut self, offset: u32, sum: RangeDigest) {
         let leaf = (offset >> (DEPTH_MAX - self.depth)) as usize;
         if let Some(own) = self.sums.get_mut(leaf) {
             *own += sum;
@@ -131,7 +131,7 @@ impl Leaves {
 
     /// Clears the leaves that overlap the segments of `mask`, and returns them as half-open ranges of offsets
     /// in the slot.
-    pub(crate) fn empty_touched(&mut self, mask: Mask) -> Vec<(u32, u32)> {
+    pub(crate) fn clear_overlapping(&mut self, mask: SegmentMask) -> Vec<(u32, u32)> {
         let leaf_width = 1u32 << (DEPTH_MAX - self.depth);
         let segment_width = (1u32 << DEPTH_MAX) / SEGMENTS_PER_SLOT;
         let mut ranges: Vec<(u32, u32)> = Vec::new();
@@ -145,20 +145,20 @@ impl Leaves {
         }
         for (from, end) in &ranges {
             let leaves = (from / leaf_width) as usize..(end / leaf_width) as usize;
-            self.sums.get_mut(leaves).unwrap_or_default().fill(RangeSum::default());
+            self.sums.get_mut(leaves).unwrap_or_default().fill(RangeDigest::default());
         }
         ranges
     }
 
     /// Returns the sum of the leaves that lie entirely in `from..end` (offsets in the slot), and the
     /// remaining subranges, which cover only part of a leaf.
-    pub(crate) fn sum_of(&self, from: u32, end: u32) -> (RangeSum, Vec<(u32, u32)>) {
+    pub(crate) fn digest_of(&self, from: u32, end: u32) -> (RangeDigest, Vec<(u32, u32)>) {
         let width = 1u32 << (DEPTH_MAX - self.depth);
         let (first, last) = (from.next_multiple_of(width), end / width * width);
         if first > last {
-            return (RangeSum::default(), vec![(from, end)]);
+            return (RangeDigest::default(), vec![(from, end)]);
         }
-        let mut sum = RangeSum::default();
+        let mut sum = RangeDigest::default();
         for leaf in self.sums.get((first / width) as usize..(last / width) as usize).unwrap_or_default() {
             sum += *leaf;
         }
@@ -180,7 +180,7 @@ impl Leaves {
         }
     }
 
-    pub(crate) fn total(&self) -> RangeSum {
+    pub(crate) fn total(&self) -> RangeDigest {
         self.sums.iter().copied().sum()
     }
 
@@ -206,11 +206,11 @@ impl Leaves {
         let leaves = leaves.map(|sums| Leaves { depth: head.depth, sums });
         leaves
             .filter(|leaves| leaves.total() == head.sum)
-            .ok_or_else(|| StorageError::damaged("the leaves of a slot's Merkle tree do not match its root"))
+            .ok_or_else(|| StorageError::corrupt("the leaves of a slot's Merkle tree do not match its root"))
     }
 }
 
-fn decode_sums(depth: u8, bytes: &[u8]) -> Option<Vec<RangeSum>> {
+fn decode_sums(depth: u8, bytes: &[u8]) -> Option<Vec<RangeDigest>> {
     // A leaf takes at least one byte, so this check bounds the allocation by the input length.
     if depth > DEPTH_MAX || bytes.len() < 1 << depth {
         return None;
@@ -220,7 +220,7 @@ fn decode_sums(depth: u8, bytes: &[u8]) -> Option<Vec<RangeSum>> {
     while sums.len() < 1 << depth {
         let (keys, after) = take_varint(rest)?;
         rest = after;
-        let mut sum = RangeSum { sum: 0, keys: keys as u64 };
+        let mut sum = RangeDigest { sum: 0, keys: keys as u64 };
         if keys > 0 {
             let (bytes, after) = rest.split_first_chunk::<8>()?;
             sum.sum = u64::from_le_bytes(*bytes);

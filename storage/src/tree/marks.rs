@@ -10,7 +10,7 @@
 //! preserve its rows but lose the mark.
 //!
 //! Rehashing must not delete the mark of a row that it has not seen. Commits therefore belong to
-//! *generations*, of which at most two are active, indexed by parity. [`Marks::take`] starts a new
+//! *generations*, of which at most two are active, indexed by parity. [`DirtyMarks::take`] starts a new
 //! generation, whose bitmap omits the segments to be rehashed, and waits for the commits of the previous one.
 //! Their rows are then readable, and later commits mark those segments again under the new generation number.
 //! The batch that stores the new digests deletes the marks of those segments up to the ended generation.
@@ -22,14 +22,14 @@ use parking_lot::{Condvar, Mutex};
 use crate::error::StorageError;
 use crate::key::{SLOTS, Slot};
 
-/// Number of segments per slot: one for each bit of a [`Mask`].
+/// Number of segments per slot: one for each bit of a [`SegmentMask`].
 pub(crate) const SEGMENTS_PER_SLOT: u32 = 16;
 /// Number of low bits of a position prefix that give the offset within its segment.
 pub(crate) const SEGMENT_SHIFT: u32 = 14;
 /// A set of segments of one slot. The lowest bit is the first segment.
-pub(crate) type Mask = u16;
+pub(crate) type SegmentMask = u16;
 
-const SEGMENT_BITS_OF_SLOT: u32 = 4;
+const SEGMENT_INDEX_BITS: u32 = 4;
 
 /// The marked segments of every slot. A word holds the masks of [`SLOTS_PER_WORD`] slots, the lowest slot in the lowest bits.
 type Bitmap = Box<[AtomicU64]>;
@@ -38,20 +38,20 @@ const SLOTS_PER_WORD: Slot = 4;
 
 /// The index of the word of `slot` in a [`Bitmap`], and the position of its mask within that word.
 fn word_of(slot: Slot) -> (usize, u32) {
-    (usize::from(slot / SLOTS_PER_WORD), u32::from(slot % SLOTS_PER_WORD) * Mask::BITS)
+    (usize::from(slot / SLOTS_PER_WORD), u32::from(slot % SLOTS_PER_WORD) * SegmentMask::BITS)
 }
 
-fn mask_of(bitmap: &Bitmap, slot: Slot) -> Mask {
+fn mask_of(bitmap: &Bitmap, slot: Slot) -> SegmentMask {
     let (index, shift) = word_of(slot);
     let word = bitmap.get(index).map_or(0, |word| word.load(Ordering::Acquire));
-    Mask::try_from(word >> shift & u64::from(Mask::MAX)).expect("the other masks were cleared")
+    SegmentMask::try_from(word >> shift & u64::from(SegmentMask::MAX)).expect("the other masks were cleared")
 }
 
 /// The dirty segments, and the in-flight commits that may mark more.
-pub(crate) struct Marks {
+pub(crate) struct DirtyMarks {
     generation: AtomicU64,
     /// Number of in-flight commits, by the parity of their generation.
-    under_way: [AtomicU64; 2],
+    in_flight: [AtomicU64; 2],
     /// The dirty segments as seen by commits, by the parity of their generation.
     marked: [Bitmap; 2],
     is_awaited: AtomicBool,
@@ -60,8 +60,8 @@ pub(crate) struct Marks {
 }
 
 /// A guard that counts a commit as in flight in its generation until it is dropped.
-pub(crate) struct Entered<'a> {
-    marks: &'a Marks,
+pub(crate) struct CommitGuard<'a> {
+    marks: &'a DirtyMarks,
     generation: u64,
 }
 
@@ -77,10 +77,10 @@ pub(crate) fn mark_key(segment: u32, generation: u64) -> [u8; 12] {
 pub(crate) fn decode_mark(key: &[u8]) -> Result<(u32, u64), StorageError> {
     let parts = key.split_first_chunk::<4>().and_then(|(segment, generation)| {
         let segment = u32::from_be_bytes(*segment);
-        let is_segment = segment >> SEGMENT_BITS_OF_SLOT < u32::from(SLOTS);
+        let is_segment = segment >> SEGMENT_INDEX_BITS < u32::from(SLOTS);
         is_segment.then_some((segment, u64::from_be_bytes(generation.try_into().ok()?)))
     });
-    parts.ok_or_else(|| StorageError::damaged("malformed dirty mark of a Merkle tree"))
+    parts.ok_or_else(|| StorageError::corrupt("malformed dirty mark of a Merkle tree"))
 }
 
 /// The segment of a position prefix.
@@ -89,19 +89,19 @@ pub(crate) fn segment_of(prefix: u32) -> u32 {
 }
 
 /// The slot of `segment`, and its bit in the mask of that slot.
-pub(crate) fn place_of(segment: u32) -> (Slot, Mask) {
-    let slot = Slot::try_from(segment >> SEGMENT_BITS_OF_SLOT).unwrap_or(Slot::MAX);
+pub(crate) fn slot_and_bit(segment: u32) -> (Slot, SegmentMask) {
+    let slot = Slot::try_from(segment >> SEGMENT_INDEX_BITS).unwrap_or(Slot::MAX);
     (slot, 1 << (segment % SEGMENTS_PER_SLOT))
 }
 
-impl Marks {
+impl DirtyMarks {
     /// Creates an empty set of dirty marks, starting at `generation`.
-    pub(crate) fn new(generation: u64) -> Marks {
+    pub(crate) fn new(generation: u64) -> DirtyMarks {
         let bitmap =
             || std::iter::repeat_with(AtomicU64::default).take(usize::from(SLOTS / SLOTS_PER_WORD)).collect();
-        Marks {
+        DirtyMarks {
             generation: AtomicU64::new(generation),
-            under_way: Default::default(),
+            in_flight: Default::default(),
             marked: [bitmap(), bitmap()],
             is_awaited: AtomicBool::default(),
             waiting: Mutex::default(),
@@ -110,13 +110,13 @@ impl Marks {
     }
 
     /// Registers a commit in the current generation.
-    pub(crate) fn enter(&self) -> Entered<'_> {
+    pub(crate) fn enter(&self) -> CommitGuard<'_> {
         loop {
             let generation = self.generation.load(Ordering::SeqCst);
-            by_parity(&self.under_way, generation).fetch_add(1, Ordering::SeqCst);
-            let entered = Entered { marks: self, generation };
+            by_parity(&self.in_flight, generation).fetch_add(1, Ordering::SeqCst);
+            let guard = CommitGuard { marks: self, generation };
             if self.generation.load(Ordering::SeqCst) == generation {
-                return entered;
+                return guard;
             }
         }
     }
@@ -124,74 +124,79 @@ impl Marks {
     /// Ends the current generation, and removes `segments`, which must be sorted by slot, from the dirty set.
     /// Waits for all commits of that generation, and returns its number. The caller must hold the hashing
     /// lock.
-    pub(crate) fn take(&self, wanted: &[(Slot, Mask)]) -> u64 {
-        let ended = self.end_generation(wanted);
+    pub(crate) fn take(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
+        let ended = self.end_generation(segments);
         self.await_commits_of(ended);
-        self.carry_over(ended, wanted);
+        self.carry_over(ended, segments);
         ended
     }
 
-    /// Step 1 of [`Marks::take`]: starts the next generation, in which `segments` are clean. Returns the
+    /// Step 1 of [`DirtyMarks::take`]: starts the next generation, in which `segments` are clean. Returns the
     /// number of the ended generation.
-    pub(crate) fn end_generation(&self, wanted: &[(Slot, Mask)]) -> u64 {
+    pub(crate) fn end_generation(&self, segments: &[(Slot, SegmentMask)]) -> u64 {
         let ended = self.generation.load(Ordering::SeqCst);
-        self.for_each_rest(ended, wanted, |new, rest| new.store(rest, Ordering::Release));
+        self.for_each_remaining(ended, segments, |new, remaining| new.store(remaining, Ordering::Release));
         self.generation.store(ended + 1, Ordering::SeqCst);
         ended
     }
 
     /// Step 2: waits for the commits of the ended generation.
     fn await_commits_of(&self, generation: u64) {
-        if self.is_quiet(generation) {
+        if self.is_drained(generation) {
             return;
         }
         let mut waiting = self.waiting.lock();
         self.is_awaited.store(true, Ordering::SeqCst);
-        while !self.is_quiet(generation) {
+        while !self.is_drained(generation) {
             self.ended.wait(&mut waiting);
         }
         self.is_awaited.store(false, Ordering::SeqCst);
     }
 
     /// Whether no commit of `generation` is in flight.
-    pub(crate) fn is_quiet(&self, generation: u64) -> bool {
-        by_parity(&self.under_way, generation).load(Ordering::SeqCst) == 0
+    pub(crate) fn is_drained(&self, generation: u64) -> bool {
+        by_parity(&self.in_flight, generation).load(Ordering::SeqCst) == 0
     }
 
     /// Step 3: copies the marks that the commits of generation `ended` have set to the next generation,
     /// except for `segments`.
-    pub(crate) fn carry_over(&self, ended: u64, wanted: &[(Slot, Mask)]) {
-        self.for_each_rest(ended, wanted, |new, rest| {
-            if rest != 0 {
-                new.fetch_or(rest, Ordering::AcqRel);
+    pub(crate) fn carry_over(&self, ended: u64, segments: &[(Slot, SegmentMask)]) {
+        self.for_each_remaining(ended, segments, |new, remaining| {
+            if remaining != 0 {
+                new.fetch_or(remaining, Ordering::AcqRel);
             }
         });
     }
 
     /// Calls `visit` with each word of the next generation's bitmap, and with the same word of generation
     /// `ended` minus `segments`.
-    fn for_each_rest(&self, ended: u64, wanted: &[(Slot, Mask)], mut visit: impl FnMut(&AtomicU64, u64)) {
+    fn for_each_remaining(
+        &self,
+        ended: u64,
+        segments: &[(Slot, SegmentMask)],
+        mut visit: impl FnMut(&AtomicU64, u64),
+    ) {
         let (old, new) = (by_parity(&self.marked, ended), by_parity(&self.marked, ended + 1));
-        let mut wanted = wanted.iter().map(|&(slot, mask)| (word_of(slot), u64::from(mask))).peekable();
+        let mut segments = segments.iter().map(|&(slot, mask)| (word_of(slot), u64::from(mask))).peekable();
         for (index, (old, new)) in old.iter().zip(new).enumerate() {
-            let mut rest = old.load(Ordering::Acquire);
-            while let Some(((_, shift), mask)) = wanted.next_if(|((next, _), _)| *next == index) {
-                rest &= !(mask << shift);
+            let mut remaining = old.load(Ordering::Acquire);
+            while let Some(((_, shift), mask)) = segments.next_if(|((next, _), _)| *next == index) {
+                remaining &= !(mask << shift);
             }
-            visit(new, rest);
+            visit(new, remaining);
         }
     }
 
     /// Sets the bits of `segments` in memory. Their marks must already be durable.
-    pub(crate) fn set(&self, segments: impl IntoIterator<Item = (Slot, Mask)>) {
-        let entered = self.enter();
+    pub(crate) fn set(&self, segments: impl IntoIterator<Item = (Slot, SegmentMask)>) {
+        let guard = self.enter();
         for (slot, mask) in segments {
-            entered.set(slot, mask);
+            guard.set(slot, mask);
         }
     }
 
     /// The dirty segments of `slot`.
-    pub(crate) fn of(&self, slot: Slot) -> Mask {
+    pub(crate) fn dirty_mask(&self, slot: Slot) -> SegmentMask {
         mask_of(by_parity(&self.marked, self.generation.load(Ordering::SeqCst)), slot)
     }
 
@@ -202,20 +207,20 @@ impl Marks {
     }
 }
 
-impl Entered<'_> {
+impl CommitGuard<'_> {
     /// The generation under which the commit writes its marks.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 
     /// Whether `segment` is known to have a durable mark.
-    pub(crate) fn has(&self, segment: u32) -> bool {
-        let (slot, bit) = place_of(segment);
+    pub(crate) fn is_marked(&self, segment: u32) -> bool {
+        let (slot, bit) = slot_and_bit(segment);
         mask_of(self.bitmap(), slot) & bit != 0
     }
 
     /// Records that the segments `mask` of `slot` have durable marks.
-    pub(crate) fn set(&self, slot: Slot, mask: Mask) {
+    pub(crate) fn set(&self, slot: Slot, mask: SegmentMask) {
         let (index, shift) = word_of(slot);
         if let Some(word) = self.bitmap().get(index) {
             word.fetch_or(u64::from(mask) << shift, Ordering::AcqRel);
@@ -227,9 +232,9 @@ impl Entered<'_> {
     }
 }
 
-impl Drop for Entered<'_> {
+impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
-        let before = by_parity(&self.marks.under_way, self.generation).fetch_sub(1, Ordering::SeqCst);
+        let before = by_parity(&self.marks.in_flight, self.generation).fetch_sub(1, Ordering::SeqCst);
         if before == 1 && self.marks.is_awaited.load(Ordering::SeqCst) {
             let _waiting = self.marks.waiting.lock();
             self.marks.ended.notify_all();

@@ -58,9 +58,9 @@ impl Disk {
 
     /// Simulates a crash; call it after closing every store on the disk. It models a killed process and, on
     /// an in-memory disk, a power failure that only the first `surviving` unsynced batches survive.
-    pub(crate) fn crash(&self, kept: usize) {
+    pub(crate) fn crash(&self, surviving: usize) {
         match self {
-            Disk::Memory(disk) => disk.crash(kept),
+            Disk::Memory(disk) => disk.crash(surviving),
             #[cfg(feature = "rocksdb")]
             Disk::Rocks(..) => {}
         }
@@ -74,10 +74,10 @@ impl Disk {
         self.open_with(|_| {})
     }
 
-    pub(crate) fn open_with(&self, change: impl Fn(&mut StoreOptions)) -> Result<Store, StorageError> {
+    pub(crate) fn open_with(&self, configure: impl Fn(&mut StoreOptions)) -> Result<Store, StorageError> {
         let mut options = StoreOptions::new("");
         options.row_cache_bytes = 8 << 20;
-        change(&mut options);
+        configure(&mut options);
         match self {
             Disk::Memory(disk) => Store::open_memory(disk, &options),
             #[cfg(feature = "rocksdb")]
@@ -106,7 +106,7 @@ pub(crate) fn delete(key: &[u8], hlc: u64) -> Row<'_> {
     Row { body: Body::Tombstone, ..set(key, hlc, b"") }
 }
 
-pub(crate) fn count(key: &[u8], actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'_> {
+pub(crate) fn counter(key: &[u8], actor: u64, hlc: u64, base: Version, sum: i64) -> Row<'_> {
     Row { cell: Cell::Counter { actor }, body: Body::Counter { base, sum }, ..set(key, hlc, b"") }
 }
 
@@ -129,14 +129,14 @@ pub(crate) fn siblings<'a>(
     values: &[(u64, Option<u64>, &[u8])],
 ) -> Row<'a> {
     let mut context = VersionVector::default();
-    seen.iter().for_each(|&(actor, event)| context.see(Dot { event, actor }));
-    let mut known = SiblingSet::default();
-    known.discard(&context);
+    seen.iter().for_each(|&(actor, event)| context.observe(Dot { event, actor }));
+    let mut sibling_set = SiblingSet::default();
+    sibling_set.discard(&context);
     for &(event, expiry, value) in values {
-        known.put(Sibling::new(Dot { event, actor }, expiry.map(UnixMillis), value));
+        sibling_set.put(Sibling::new(Dot { event, actor }, expiry.map(UnixMillis), value));
     }
     let mut bytes = Vec::new();
-    known.encode(&mut bytes);
+    sibling_set.encode(&mut bytes);
     let body = Body::Siblings { base, set: Vec::leak(bytes) };
     Row { cell: Cell::Siblings { actor }, body, ..set(key, hlc, b"") }
 }
@@ -144,11 +144,11 @@ pub(crate) fn siblings<'a>(
 /// Stores all of `rows`. Uses one batch, but starts a new one where a register row would replace the previous
 /// row in the batch.
 pub(crate) fn commit(store: &Store, rows: &[Row<'_>]) {
-    let is_kept = |row: &Row<'_>, next: &Row<'_>| {
+    let can_share_batch = |row: &Row<'_>, next: &Row<'_>| {
         (row.key, row.cell, next.cell) != (next.key, Cell::Register, Cell::Register)
     };
     let mut batch = store.batch();
-    for rows in rows.chunk_by(is_kept) {
+    for rows in rows.chunk_by(can_share_batch) {
         rows.iter().for_each(|row| batch.push(row));
         assert_eq!(batch.len(), rows.len());
         store.commit(&mut batch).unwrap();
@@ -168,16 +168,16 @@ pub(crate) fn state(store: &Store) -> Vec<(u8, Vec<u8>, Record)> {
 }
 
 /// The store's count of the keys in database `db` that are live at `now`.
-pub(crate) fn live(store: &Store, db: u8, now: UnixMillis) -> u64 {
+pub(crate) fn live_keys(store: &Store, db: u8, now: UnixMillis) -> u64 {
     let counts = store.count_keys(&SlotSet::all(), now).unwrap();
-    counts.get(usize::from(db)).map_or(0, |count| count.keys)
+    counts.get(usize::from(db)).map_or(0, |counter| counter.keys)
 }
 
 /// A new store with the same records, whose Merkle trees are computed from scratch.
 pub(crate) fn recomputed(store: &Store) -> Store {
     let fresh = Store::in_memory();
-    let horizons: Vec<Version> = (0..=u8::MAX).map(|db| store.horizon(db)).collect();
-    fresh.set_horizons(&horizons).unwrap();
+    let flush_versions: Vec<Version> = (0..=u8::MAX).map(|db| store.flush_version(db)).collect();
+    fresh.set_flush_versions(&flush_versions).unwrap();
     let mut next = Some(0);
     while let Some(from) = next {
         let page = store.scan(None, from, PREFIX_END, 1_000, usize::MAX, true).unwrap();

@@ -1,39 +1,43 @@
 //! The conformance suite that every engine must pass.
 
-use crate::common::{self, Disk, commit, contract, count, delete, expiring, in_db, live, read, set, version};
+use crate::common::{
+    self, Disk, commit, contract, counter, delete, expiring, in_db, live_keys, read, set, version,
+};
 use gyre_storage::siblings::PLAIN;
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{KeyRef, PREFIX_END, Record, Row, SlotRun, SlotSet, Store, UnixMillis, Version, View};
+use gyre_storage::{
+    KeyRef, PREFIX_END, Record, Row, SlotRun, SlotSet, Store, UnixMillis, ValueView, Version,
+};
 
 const NOW: UnixMillis = UnixMillis(1_000);
 
 contract!(
     newest_row_wins_in_whatever_order_rows_arrive,
     rows_survive_reopening_without_the_cache,
-    keys_that_are_prefixes_of_each_other_stay_apart,
-    databases_stay_apart,
+    keys_that_are_prefixes_of_each_other_do_not_collide,
+    databases_are_isolated,
     counter_cells_merge_with_the_register,
-    sibling_cells_join_and_yield_to_a_newer_register,
+    sibling_cells_merge_and_are_superseded_by_a_newer_register,
     sibling_cells_survive_reopening_and_compaction,
-    many_old_versions_are_stepped_over,
-    scan_gives_every_key_once_in_pages,
-    scan_pages_end_on_prefix_borders_and_make_progress,
+    reads_skip_many_old_versions,
+    a_paged_scan_returns_every_key_once,
+    scan_pages_end_at_prefix_boundaries_and_make_progress,
     scan_is_bounded_by_bytes,
     scan_without_values_keeps_versions_and_counters,
-    scan_of_a_slot_gives_that_slots_keys,
-    count_leaves_out_the_dead,
-    horizon_hides_and_compaction_drops,
+    a_scan_of_a_slot_returns_only_its_keys,
+    key_counts_exclude_deleted_and_expired_keys,
+    flushed_rows_are_hidden_and_then_dropped_by_compaction,
     compaction_changes_no_record,
-    expiry_index_gives_due_rows_in_order,
-    documents_are_kept_apart_from_rows,
-    empty_and_large_values_pass,
-    empty_and_binary_keys_pass,
-    second_opening_is_refused_or_sees_the_same,
+    the_expiry_index_returns_due_rows_in_order,
+    metadata_records_are_separate_from_rows,
+    empty_and_large_values_round_trip,
+    empty_and_binary_keys_round_trip,
+    a_second_open_is_rejected_or_sees_the_same_data,
 );
 
 fn value(store: &Store, key: &[u8]) -> Option<Vec<u8>> {
     let record = read(store, key);
-    record.view(NOW).and_then(View::text).map(std::borrow::Cow::into_owned)
+    record.view(NOW).and_then(ValueView::text).map(std::borrow::Cow::into_owned)
 }
 
 fn all_keys(store: &Store, keys_max: usize) -> Vec<(u8, Vec<u8>, Record)> {
@@ -75,7 +79,7 @@ fn rows_survive_reopening_without_the_cache(disk: &Disk) {
     assert_eq!(value(&store, b"b").as_deref(), Some(&b"three"[..]));
 }
 
-fn keys_that_are_prefixes_of_each_other_stay_apart(disk: &Disk) {
+fn keys_that_are_prefixes_of_each_other_do_not_collide(disk: &Disk) {
     let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
     let keys: Vec<Vec<u8>> = (0..40).map(|length| vec![b'a'; length]).collect();
     for (hlc, key) in keys.iter().enumerate() {
@@ -86,28 +90,28 @@ fn keys_that_are_prefixes_of_each_other_stay_apart(disk: &Disk) {
     }
 }
 
-fn databases_stay_apart(disk: &Disk) {
+fn databases_are_isolated(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[in_db(1, set(b"k", 1, b"one")), in_db(2, set(b"k", 2, b"two"))]);
     assert!(read(&store, b"k").is_absent());
     let one = store.read(KeyRef::new(1, b"k")).unwrap();
-    assert_eq!(one.view(NOW), Some(View::Bytes(b"one")));
+    assert_eq!(one.view(NOW), Some(ValueView::Bytes(b"one")));
     let page = store.scan(Some(2), 0, PREFIX_END, 10, 1000, true).unwrap();
     assert_eq!(page.entries.len(), 1);
     assert_eq!(page.entries[0].0, 2);
-    assert_eq!(live(&store, 1, NOW), 1);
-    assert_eq!(live(&store, 0, NOW), 0);
+    assert_eq!(live_keys(&store, 1, NOW), 1);
+    assert_eq!(live_keys(&store, 0, NOW), 0);
 }
 
 fn counter_cells_merge_with_the_register(disk: &Disk) {
     for cache in [0, 8 << 20] {
         let store = disk.open_with(|options| options.row_cache_bytes = cache).unwrap();
         commit(&store, &[set(b"n", 5, b"10")]);
-        commit(&store, &[count(b"n", 1, 6, version(5, 1), 3)]);
-        commit(&store, &[count(b"n", 2, 7, version(5, 1), 4), count(b"n", 1, 8, version(5, 1), 5)]);
-        assert_eq!(read(&store, b"n").view(NOW), Some(View::Integer(19)));
-        commit(&store, &[count(b"only", 1, 6, Version::ZERO, 3)]);
-        assert_eq!(read(&store, b"only").view(NOW), Some(View::Integer(3)));
+        commit(&store, &[counter(b"n", 1, 6, version(5, 1), 3)]);
+        commit(&store, &[counter(b"n", 2, 7, version(5, 1), 4), counter(b"n", 1, 8, version(5, 1), 5)]);
+        assert_eq!(read(&store, b"n").view(NOW), Some(ValueView::Integer(19)));
+        commit(&store, &[counter(b"only", 1, 6, Version::ZERO, 3)]);
+        assert_eq!(read(&store, b"only").view(NOW), Some(ValueView::Integer(3)));
         let scanned = all_keys(&store, 10);
         assert_eq!(scanned.len(), 2);
         for (_, key, record) in scanned {
@@ -129,32 +133,36 @@ fn siblings<'a>(
     common::siblings(key, actor, hlc, base, seen, &values)
 }
 
-fn shown(record: &Record) -> Vec<String> {
-    let text = |view: View<'_>| String::from_utf8(view.text().unwrap().into_owned()).unwrap();
+fn sibling_values(record: &Record) -> Vec<String> {
+    let text = |view: ValueView<'_>| String::from_utf8(view.text().unwrap().into_owned()).unwrap();
     record.siblings(NOW).into_iter().map(|sibling| text(sibling.value)).collect()
 }
 
-fn sibling_cells_join_and_yield_to_a_newer_register(disk: &Disk) {
+fn sibling_cells_merge_and_are_superseded_by_a_newer_register(disk: &Disk) {
     for (cache, key) in [(0, &b"uncached"[..]), (8 << 20, b"cached")] {
         let store = disk.open_with(|options| options.row_cache_bytes = cache).unwrap();
         let base = version(5, 1);
         commit(&store, &[set(key, 5, b"plain")]);
         commit(&store, &[siblings(key, 1, 6, base, &[], &[(6, b"one")])]);
-        assert_eq!(shown(&read(&store, key)), ["one", "plain"], "no context covers the plain value");
+        assert_eq!(sibling_values(&read(&store, key)), ["one", "plain"], "no context covers the plain value");
         commit(&store, &[siblings(key, 2, 7, base, &[(PLAIN, 5)], &[(7, b"two")])]);
-        assert_eq!(shown(&read(&store, key)), ["two", "one"]);
+        assert_eq!(sibling_values(&read(&store, key)), ["two", "one"]);
         assert_eq!(value(&store, key).as_deref(), Some(&b"two"[..]), "a plain read shows the newest");
         assert_eq!(read(&store, key).sibling_cells().count(), 2);
         commit(&store, &[siblings(key, 1, 8, base, &[(PLAIN, 5), (1, 6), (2, 7)], &[(8, b"both")])]);
-        assert_eq!(shown(&read(&store, key)), ["both"]);
+        assert_eq!(sibling_values(&read(&store, key)), ["both"]);
         assert_eq!(read(&store, key).sibling_cells().count(), 1, "a redundant cell is dropped");
         let newer = siblings(key, 3, 11, version(10, 1), &[], &[(11, b"newer")]);
         commit(&store, &[newer]);
-        assert_eq!(shown(&read(&store, key)), ["newer"], "the cell's base register may still arrive");
+        assert_eq!(
+            sibling_values(&read(&store, key)),
+            ["newer"],
+            "the cell's base register may still arrive"
+        );
         commit(&store, &[delete(key, 9)]);
-        assert_eq!(shown(&read(&store, key)), ["newer"]);
+        assert_eq!(sibling_values(&read(&store, key)), ["newer"]);
         commit(&store, &[set(key, 12, b"again")]);
-        assert_eq!(shown(&read(&store, key)), ["again"]);
+        assert_eq!(sibling_values(&read(&store, key)), ["again"]);
         assert!(read(&store, key).is_plain());
     }
 }
@@ -165,8 +173,8 @@ fn sibling_cells_survive_reopening_and_compaction(disk: &Disk) {
     commit(&store, &[siblings(b"k", 2, 7, Version::ZERO, &[], &[(7, b"b")])]);
     commit(&store, &[siblings(b"k", 1, 8, Version::ZERO, &[], &[(6, b"a"), (8, b"c")])]);
     let before = read(&store, b"k");
-    assert_eq!(shown(&before), ["c", "b", "a"]);
-    assert_eq!(live(&store, 0, NOW), 1);
+    assert_eq!(sibling_values(&before), ["c", "b", "a"]);
+    assert_eq!(live_keys(&store, 0, NOW), 1);
     store.compact().unwrap();
     drop(store);
     let store = disk.open();
@@ -175,19 +183,19 @@ fn sibling_cells_survive_reopening_and_compaction(disk: &Disk) {
     assert_eq!(page.entries, [(0, b"k".to_vec(), before)]);
 }
 
-fn many_old_versions_are_stepped_over(disk: &Disk) {
+fn reads_skip_many_old_versions(disk: &Disk) {
     let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
     for hlc in 1..200 {
         commit(&store, &[set(b"k", hlc, hlc.to_string().as_bytes())]);
-        commit(&store, &[count(b"k", 1, hlc, version(199, 1), hlc as i64)]);
-        commit(&store, &[count(b"k", u64::MAX, hlc, version(199, 1), 1)]);
+        commit(&store, &[counter(b"k", 1, hlc, version(199, 1), hlc as i64)]);
+        commit(&store, &[counter(b"k", u64::MAX, hlc, version(199, 1), 1)]);
     }
-    assert_eq!(read(&store, b"k").view(NOW), Some(View::Integer(199 + 199 + 1)));
+    assert_eq!(read(&store, b"k").view(NOW), Some(ValueView::Integer(199 + 199 + 1)));
     commit(&store, &[set(b"l", 1, b"x")]);
     assert_eq!(all_keys(&store, 1).len(), 2);
 }
 
-fn scan_gives_every_key_once_in_pages(disk: &Disk) {
+fn a_paged_scan_returns_every_key_once(disk: &Disk) {
     let store = disk.open();
     let mut expected: Vec<Vec<u8>> = Vec::new();
     for number in 0..500u64 {
@@ -203,7 +211,7 @@ fn scan_gives_every_key_once_in_pages(disk: &Disk) {
     }
 }
 
-fn scan_pages_end_on_prefix_borders_and_make_progress(disk: &Disk) {
+fn scan_pages_end_at_prefix_boundaries_and_make_progress(disk: &Disk) {
     let store = disk.open();
     // The same key in 16 databases forms one prefix group.
     for db in 0..16 {
@@ -232,20 +240,20 @@ fn scan_is_bounded_by_bytes(disk: &Disk) {
 fn scan_without_values_keeps_versions_and_counters(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"value"), expiring(b"b", 6, b"value", 7)]);
-    commit(&store, &[set(b"n", 5, b"10"), count(b"n", 1, 6, version(5, 1), 3)]);
+    commit(&store, &[set(b"n", 5, b"10"), counter(b"n", 1, 6, version(5, 1), 3)]);
     let page = store.scan(Some(0), 0, PREFIX_END, 10, 1000, false).unwrap();
     assert_eq!(page.entries.len(), 3);
     for (_, key, record) in page.entries {
         assert_eq!(record.digest(), read(&store, &key).digest());
         match &key[..] {
-            b"a" => assert_eq!(record.view(NOW), Some(View::Bytes(b""))),
+            b"a" => assert_eq!(record.view(NOW), Some(ValueView::Bytes(b""))),
             b"b" => assert_eq!(record.view(NOW), None),
-            _ => assert_eq!(record.view(NOW), Some(View::Integer(13))),
+            _ => assert_eq!(record.view(NOW), Some(ValueView::Integer(13))),
         }
     }
 }
 
-fn scan_of_a_slot_gives_that_slots_keys(disk: &Disk) {
+fn a_scan_of_a_slot_returns_only_its_keys(disk: &Disk) {
     let store = disk.open();
     for number in 0..50u64 {
         commit(&store, &[set(format!("{{tag}}{number}").as_bytes(), number + 1, b"v")]);
@@ -253,26 +261,26 @@ fn scan_of_a_slot_gives_that_slots_keys(disk: &Disk) {
     }
     let slot = u64::from(KeyRef::new(0, b"{tag}").slot());
     let (from, end) = (slot << 18, (slot + 1) << 18);
-    let run = SlotRun::touching(PrefixRange { from, end }).unwrap();
+    let run = SlotRun::overlapping(PrefixRange { from, end }).unwrap();
     assert_eq!(store.count_keys(&SlotSet::of(&[run]), NOW).unwrap()[0].keys, 50);
     let page = store.scan(Some(0), from, end, 1000, 1 << 20, true).unwrap();
     assert_eq!((page.entries.len(), page.next), (50, None));
 }
 
-fn count_leaves_out_the_dead(disk: &Disk) {
+fn key_counts_exclude_deleted_and_expired_keys(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"live", 1, b"v"), set(b"deleted", 1, b"v"), delete(b"deleted", 2)]);
     commit(&store, &[expiring(b"expired", 1, b"v", 1_000), expiring(b"lasting", 1, b"v", 1_001)]);
-    commit(&store, &[count(b"counter", 1, 1, Version::ZERO, 0)]);
-    assert_eq!(live(&store, 0, NOW), 3);
+    commit(&store, &[counter(b"counter", 1, 1, Version::ZERO, 0)]);
+    assert_eq!(live_keys(&store, 0, NOW), 3);
     assert_eq!(all_keys(&store, 10).len(), 5, "a scan also returns deleted and expired keys");
 }
 
-fn horizon_hides_and_compaction_drops(disk: &Disk) {
+fn flushed_rows_are_hidden_and_then_dropped_by_compaction(disk: &Disk) {
     let store = disk.open();
-    commit(&store, &[set(b"old", 5, b"v"), set(b"new", 9, b"v"), count(b"new", 1, 5, Version::ZERO, 1)]);
+    commit(&store, &[set(b"old", 5, b"v"), set(b"new", 9, b"v"), counter(b"new", 1, 5, Version::ZERO, 1)]);
     commit(&store, &[in_db(1, set(b"old", 5, b"v"))]);
-    store.set_horizons(&[version(7, 0)]).unwrap();
+    store.set_flush_versions(&[version(7, 0)]).unwrap();
     let check = |store: &Store| {
         assert_eq!(value(store, b"old"), None);
         assert_eq!(read(store, b"old").base(), version(7, 0));
@@ -296,7 +304,7 @@ fn compaction_changes_no_record(disk: &Disk) {
     for hlc in 1..20u64 {
         commit(
             &store,
-            &[set(b"a", hlc, b"v"), delete(b"b", hlc), count(b"c", hlc % 3, hlc, Version::ZERO, 1)],
+            &[set(b"a", hlc, b"v"), delete(b"b", hlc), counter(b"c", hlc % 3, hlc, Version::ZERO, 1)],
         );
     }
     let before = all_keys(&store, 10);
@@ -308,7 +316,7 @@ fn compaction_changes_no_record(disk: &Disk) {
     assert_eq!(store.stats().engine.rows_estimated, 5, "one row per cell");
 }
 
-fn expiry_index_gives_due_rows_in_order(disk: &Disk) {
+fn the_expiry_index_returns_due_rows_in_order(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"late", 1, b"v", 3_000), expiring(b"first", 2, b"v", 500)]);
     commit(&store, &[expiring(b"second", 3, b"v", 1_000), set(b"never", 4, b"v")]);
@@ -324,7 +332,7 @@ fn expiry_index_gives_due_rows_in_order(disk: &Disk) {
     assert!(store.expired(UnixMillis(0), 10).unwrap().is_empty());
 }
 
-fn documents_are_kept_apart_from_rows(disk: &Disk) {
+fn metadata_records_are_separate_from_rows(disk: &Disk) {
     let store = disk.open();
     assert_eq!(store.meta_get("topology").unwrap(), None);
     store.meta_put("topology", b"one").unwrap();
@@ -337,7 +345,7 @@ fn documents_are_kept_apart_from_rows(disk: &Disk) {
     assert!(all_keys(&store, 10).is_empty());
 }
 
-fn empty_and_large_values_pass(disk: &Disk) {
+fn empty_and_large_values_round_trip(disk: &Disk) {
     let store = disk.open();
     let large = vec![0xab; 20 << 20];
     commit(&store, &[set(b"empty", 1, b""), set(b"large", 2, &large)]);
@@ -349,7 +357,7 @@ fn empty_and_large_values_pass(disk: &Disk) {
     assert!(value(&store, b"large").as_deref() == Some(&large));
 }
 
-fn empty_and_binary_keys_pass(disk: &Disk) {
+fn empty_and_binary_keys_round_trip(disk: &Disk) {
     let store = disk.open_with(|options| options.row_cache_bytes = 0).unwrap();
     let long = vec![0xff; 70_000];
     for (hlc, key) in [&b""[..], b"\0", b"\xff", b"\xff\xff", b"\r\n", &long].into_iter().enumerate() {
@@ -359,7 +367,7 @@ fn empty_and_binary_keys_pass(disk: &Disk) {
     assert_eq!(all_keys(&store, 2).len(), 6);
 }
 
-fn second_opening_is_refused_or_sees_the_same(disk: &Disk) {
+fn a_second_open_is_rejected_or_sees_the_same_data(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", 1, b"v")]);
     match (disk, disk.try_open()) {

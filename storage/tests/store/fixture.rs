@@ -6,10 +6,10 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::common::{commit, count, delete, expiring, in_db, recomputed, set, version};
+use crate::common::{commit, counter, delete, expiring, in_db, recomputed, set, version};
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{
-    Cell, FORMAT, KeyRef, PREFIX_END, Row, SLOTS, StorageError, Store, StoreOptions, UnixMillis, View,
+    Cell, FORMAT, KeyRef, PREFIX_END, Row, SLOTS, StorageError, Store, StoreOptions, UnixMillis, ValueView,
 };
 
 fn fixture() -> PathBuf {
@@ -25,7 +25,7 @@ fn rows_in_files() -> Vec<Row<'static>> {
         set(b"", 6, b"empty key"),
         delete(b"deleted", 7),
         set(b"number", 8, b"40"),
-        count(b"number", 1, 9, version(8, 1), 3),
+        counter(b"number", 1, 9, version(8, 1), 3),
         in_db(9, set(b"plain", 10, b"elsewhere")),
         set(b"flushed", 11, b"under the horizon"),
         Row { cell: Cell::Patch, ..set(b"members", 15, MEMBER) },
@@ -34,7 +34,7 @@ fn rows_in_files() -> Vec<Row<'static>> {
 
 fn rows_in_log() -> Vec<Row<'static>> {
     vec![
-        count(b"number", 2, 12, version(8, 1), -1),
+        counter(b"number", 2, 12, version(8, 1), -1),
         expiring(b"expiring", 13, b"soon", 99_000),
         in_db(3, set(b"flushed", 14, b"gone")),
     ]
@@ -50,7 +50,7 @@ fn write_fixture(dir: &Path) {
     store.refresh_tree(usize::MAX).unwrap();
     store.compact().unwrap();
     commit(&store, &rows_in_log());
-    store.set_horizons(&[version(0, 0), version(0, 0), version(0, 0), version(20, 1)]).unwrap();
+    store.set_flush_versions(&[version(0, 0), version(0, 0), version(0, 0), version(20, 1)]).unwrap();
     store.meta_put("document", b"bytes").unwrap();
 }
 
@@ -60,9 +60,9 @@ fn check(dir: &Path) {
     let view = |db: u8, key: &[u8]| {
         let record = store.read(KeyRef::new(db, key)).unwrap();
         record.view(now).map(|view| match view {
-            View::Bytes(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
-            View::Integer(integer) => format!("integer {integer}"),
-            View::Elements(kind) => format!("{kind:?}"),
+            ValueView::Bytes(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
+            ValueView::Integer(integer) => format!("integer {integer}"),
+            ValueView::Elements(kind) => format!("{kind:?}"),
         })
     };
     for (db, key, expected) in [
@@ -82,7 +82,7 @@ fn check(dir: &Path) {
     assert_eq!(store.read(KeyRef::new(0, b"deleted")).unwrap().base(), version(7, 1));
     assert_eq!(store.scan(None, 0, PREFIX_END, 100, 10_000, true).unwrap().entries.len(), 8);
     assert_eq!(store.expired(UnixMillis(99_000), 10).unwrap().len(), 1);
-    assert_eq!(store.horizon(3), version(20, 1));
+    assert_eq!(store.flush_version(3), version(20, 1));
     assert_eq!(store.meta_get("document").unwrap().as_deref(), Some(&b"bytes"[..]));
     assert!(store.clock_mark() >= version(15, 0).hlc);
 }
@@ -100,12 +100,12 @@ fn check_trees(dir: &Path, stale_slots: u64) {
     let store = Store::open(&options(dir)).unwrap();
     assert_eq!(store.tree_stats().stale_slots, stale_slots);
     let slots: Vec<PrefixRange> = (0..SLOTS).map(PrefixRange::of_slot).collect();
-    assert_eq!(store.tree_sums(&slots).unwrap(), recomputed(&store).tree_sums(&slots).unwrap());
+    assert_eq!(store.range_digests(&slots).unwrap(), recomputed(&store).range_digests(&slots).unwrap());
     assert_eq!(store.tree_stats().keys, 8);
 }
 
 #[test]
-fn a_directory_of_this_format_is_read() {
+fn a_directory_in_the_current_format_is_readable() {
     let dir = copy_of_fixture();
     check(dir.path());
     // The stale slots are those that had keys when the flush version was raised.
@@ -125,7 +125,7 @@ fn this_program_writes_what_the_fixture_holds() {
 }
 
 #[test]
-fn a_directory_of_another_format_is_refused_with_the_way_to_migrate() {
+fn a_directory_in_another_format_is_rejected_with_migration_instructions() {
     // Gyre 1.0 wrote format 3.
     for found in ["3", "6"] {
         let dir = tempfile::tempdir().unwrap();

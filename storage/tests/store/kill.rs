@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use crate::common::{recomputed, set};
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{FsyncPolicy, KeyRef, SLOTS, Store, StoreOptions, UnixMillis, View};
+use gyre_storage::{FsyncPolicy, KeyRef, SLOTS, Store, StoreOptions, UnixMillis, ValueView};
 
 const DIR: &str = "GYRE_TEST_KILL_DIR";
 const POLICY: &str = "GYRE_TEST_KILL_POLICY";
@@ -68,15 +68,16 @@ fn kill_after(dir: &Path, policy: &str, commits: u64) -> u64 {
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut last = 0;
-    let take = |line: String| line.rsplit_once("acknowledged ").and_then(|(_, number)| number.parse().ok());
+    let parse_ack =
+        |line: String| line.rsplit_once("acknowledged ").and_then(|(_, number)| number.parse().ok());
     while last < commits {
         let line = lines.next().expect("the child process is still running").unwrap();
-        last = take(line).unwrap_or(last);
+        last = parse_ack(line).unwrap_or(last);
     }
     child.kill().unwrap();
     // Lines printed before the kill also count as acknowledged; a torn last line does not.
     for line in lines.map_while(Result::ok) {
-        last = take(line).filter(|number| *number == last + 1).unwrap_or(last);
+        last = parse_ack(line).filter(|number| *number == last + 1).unwrap_or(last);
     }
     child.wait().unwrap();
     last
@@ -89,7 +90,7 @@ fn check(dir: &Path, acknowledged: u64) {
         for row in 0..ROWS_PER_COMMIT {
             let record = store.read(KeyRef::new(0, &key(commit, row))).unwrap();
             // The commit in progress at the kill may also be present.
-            let Some(View::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("{commit}: lost") };
+            let Some(ValueView::Bytes(value)) = record.view(UnixMillis(0)) else { panic!("{commit}: lost") };
             let value: u64 = std::str::from_utf8(value).unwrap().parse().unwrap();
             assert!(value >= commit, "acknowledged {commit}, found {value}");
         }
@@ -100,7 +101,11 @@ fn check(dir: &Path, acknowledged: u64) {
 fn check_trees(store: &Store) {
     let before = store.tree_stats();
     let slots: Vec<PrefixRange> = (0..SLOTS).map(PrefixRange::of_slot).collect();
-    assert_eq!(store.tree_sums(&slots).unwrap(), recomputed(store).tree_sums(&slots).unwrap(), "{before:?}");
+    assert_eq!(
+        store.range_digests(&slots).unwrap(),
+        recomputed(store).range_digests(&slots).unwrap(),
+        "{before:?}"
+    );
     assert_eq!(before.stale_slots, 0, "the dirty marks suffice, so no slot is stale");
 }
 
@@ -125,7 +130,7 @@ fn kill_loses_nothing_acknowledged_under_always() {
 }
 
 #[test]
-fn trees_are_right_after_kills_at_any_moment() {
+fn merkle_trees_are_correct_after_a_kill_at_any_moment() {
     let dir = tempfile::tempdir().unwrap();
     for kill in 0..25 {
         kill_after(dir.path(), if kill % 5 == 4 { "always" } else { "everysec" }, 1 + kill * 37 % 700);

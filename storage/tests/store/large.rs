@@ -6,7 +6,8 @@ use std::sync::mpsc;
 
 use crate::common::{Disk, commit, contract, delete, read, set};
 use gyre_storage::{
-    Cell, Extent, KeyRef, Kind, Patch, Place, Record, Row, SlotSet, Store, UnixMillis, Weigh,
+    Cell, ElementId, ElementKind, KeyRef, MeasureRequest, Patch, Projection, Record, Row, SlotSet, Store,
+    UnixMillis,
 };
 
 const KEY: &[u8] = b"large";
@@ -14,68 +15,77 @@ const KEY: &[u8] = b"large";
 const LARGE: usize = 3;
 
 contract! {
-    a_large_collection_is_read_in_part_or_waited_for,
-    a_part_is_the_same_from_memory_and_from_disk,
-    a_collection_that_is_written_all_the_time_comes_into_memory,
-    a_long_string_that_hides_a_large_collection_is_whole,
-    a_collection_weighs_as_its_elements_until_it_is_deleted_and_they_go,
+    a_large_collection_needs_a_projection_or_a_blocking_read,
+    a_projection_is_the_same_from_memory_and_from_disk,
+    a_continuously_written_collection_can_be_cached,
+    a_projection_includes_a_long_string_that_hides_the_collection,
+    measuring_counts_elements_and_removes_those_of_deleted_collections,
 }
 
 fn open(disk: &Disk) -> Store {
     disk.open_with(|options| options.large_elements = LARGE).unwrap()
 }
 
-fn place(kind: Kind, number: u8) -> Place {
-    Place { kind, at: u128::from(number) << 120 }
+fn element_id(kind: ElementKind, number: u8) -> ElementId {
+    ElementId { kind, raw: u128::from(number) << 120 }
 }
 
 /// Adds elements, or deletes them.
-fn change(store: &Store, hlc: u64, elements: &[(Place, bool)]) {
+fn write_elements(store: &Store, hlc: u64, elements: &[(ElementId, bool)]) {
     let mut patch = Patch::default();
-    for (place, is_there) in elements {
-        if *is_there { patch.put(*place, b"name", &hlc.to_be_bytes()) } else { patch.delete(*place) }
+    for (element_id, is_live) in elements {
+        if *is_live { patch.put(*element_id, b"name", &hlc.to_be_bytes()) } else { patch.delete(*element_id) }
     }
     commit(store, &[Row { cell: Cell::Patch, ..set(KEY, hlc, &patch.into_bytes()) }]);
 }
 
-fn read_at(store: &Store, places: &[Place]) -> Record {
+fn read_projection(store: &Store, ids: &[ElementId]) -> Record {
     let mut bytes = Vec::new();
-    places.iter().for_each(|place| place.put(&mut bytes));
-    store.read(KeyRef::new(0, KEY).to(Extent::Places(&bytes))).unwrap()
+    ids.iter().for_each(|element_id| element_id.put(&mut bytes));
+    store.read(KeyRef::new(0, KEY).with_projection(Projection::Elements(&bytes))).unwrap()
 }
 
-fn a_large_collection_is_read_in_part_or_waited_for(disk: &Disk) {
+fn a_large_collection_needs_a_projection_or_a_blocking_read(disk: &Disk) {
     let (store, key) = (open(disk), KeyRef::new(0, KEY));
-    let all: Vec<(Place, bool)> = (0..9).map(|number| (place(Kind::Set, number), true)).collect();
-    change(&store, 1, &all[..3]);
+    let all: Vec<(ElementId, bool)> =
+        (0..9).map(|number| (element_id(ElementKind::Set, number), true)).collect();
+    write_elements(&store, 1, &all[..3]);
     drop(store);
     let store = open(disk);
-    assert!(store.read_ready(key, true).unwrap().is_some(), "a small collection is read directly");
-    change(&store, 2, &all[3..]);
+    assert!(store.read_unless_large(key, true).unwrap().is_some(), "a small collection is read directly");
+    write_elements(&store, 2, &all[3..]);
     drop(store);
     let store = open(disk);
-    assert!(store.try_read(key).unwrap().is_none() && store.read_ready(key, true).unwrap().is_none());
-    let part = read_at(&store, &[place(Kind::Set, 4), place(Kind::Set, 100)]);
-    let elements = part.elements().unwrap();
+    assert!(store.try_read(key).unwrap().is_none() && store.read_unless_large(key, true).unwrap().is_none());
+    let projection =
+        read_projection(&store, &[element_id(ElementKind::Set, 4), element_id(ElementKind::Set, 100)]);
+    let elements = projection.elements().unwrap();
     assert_eq!(
-        (elements.len(Kind::Set), elements.has_any(Kind::Set), elements.has_any(Kind::Hash)),
+        (
+            elements.len(ElementKind::Set),
+            elements.has_any(ElementKind::Set),
+            elements.has_any(ElementKind::Hash)
+        ),
         (1, true, false)
     );
-    assert!(part.is_live(UnixMillis(1)) && part.bytes() < 1_000);
-    assert!(store.read_ready(key, true).unwrap().is_none(), "a projection is not cached as the whole record");
-    assert_eq!(store.read(key).unwrap().elements().map(|elements| elements.len(Kind::Set)), Some(9));
+    assert!(projection.is_live(UnixMillis(1)) && projection.bytes() < 1_000);
+    assert!(
+        store.read_unless_large(key, true).unwrap().is_none(),
+        "a projection is not cached as the whole record"
+    );
+    assert_eq!(store.read(key).unwrap().elements().map(|elements| elements.len(ElementKind::Set)), Some(9));
     assert!(store.try_read(key).unwrap().is_some(), "the full read has cached the collection");
 }
 
-fn a_part_is_the_same_from_memory_and_from_disk(disk: &Disk) {
+fn a_projection_is_the_same_from_memory_and_from_disk(disk: &Disk) {
     let mut store = open(disk);
-    let at = |kind, number: u64| place(kind, (number * 37 % 11) as u8);
+    let at = |kind, number: u64| element_id(kind, (number * 37 % 11) as u8);
     for number in 1..200 {
-        let kind = [Kind::Hash, Kind::Set, Kind::List][(number * 7 % 13 % 3) as usize];
+        let kind = [ElementKind::Hash, ElementKind::Set, ElementKind::List][(number * 7 % 13 % 3) as usize];
         match number % 23 {
             0 => commit(&store, &[delete(KEY, number)]),
             5 => commit(&store, &[set(KEY, number, b"string")]),
-            _ => change(
+            _ => write_elements(
                 &store,
                 number,
                 &[(at(kind, number), number % 3 > 0), (at(kind, number + 5), number % 5 > 0)],
@@ -84,13 +94,18 @@ fn a_part_is_the_same_from_memory_and_from_disk(disk: &Disk) {
         if number % 9 > 0 {
             continue;
         }
-        let wanted = [at(Kind::Hash, number), at(Kind::Set, number + 1), at(Kind::Set, number + 2)];
-        let parts = |store: &Store| [&wanted[..], &wanted[..1], &[]].map(|places| read_at(store, places));
+        let wanted = [
+            at(ElementKind::Hash, number),
+            at(ElementKind::Set, number + 1),
+            at(ElementKind::Set, number + 2),
+        ];
+        let projections =
+            |store: &Store| [&wanted[..], &wanted[..1], &[]].map(|ids| read_projection(store, ids));
         drop(store);
-        let cold = parts(&disk.open_with(|options| options.row_cache_bytes = 0).unwrap());
+        let cold = projections(&disk.open_with(|options| options.row_cache_bytes = 0).unwrap());
         store = open(disk);
         let whole = read(&store, KEY);
-        for (warm, cold) in parts(&store).into_iter().zip(cold) {
+        for (warm, cold) in projections(&store).into_iter().zip(cold) {
             assert_eq!((warm.digest(), &warm), (cold.digest(), &cold), "{number}");
             assert_eq!(Record::decode(warm.encoded()).unwrap(), warm);
             assert_eq!(whole.kind(UnixMillis(1)), warm.kind(UnixMillis(1)), "{number}");
@@ -100,39 +115,48 @@ fn a_part_is_the_same_from_memory_and_from_disk(disk: &Disk) {
 
 /// The two sides of a partition wrote a string and a set to the same key. Every projection includes the whole
 /// string, so that a replica that lacks it receives it.
-fn a_long_string_that_hides_a_large_collection_is_whole(disk: &Disk) {
+fn a_projection_includes_a_long_string_that_hides_the_collection(disk: &Disk) {
     let (store, value) = (open(disk), vec![b'x'; 3 << 20]);
     commit(&store, &[set(KEY, 1, &value)]);
-    change(&store, 2, &(0..9).map(|number| (place(Kind::Set, number), true)).collect::<Vec<_>>());
+    write_elements(
+        &store,
+        2,
+        &(0..9).map(|number| (element_id(ElementKind::Set, number), true)).collect::<Vec<_>>(),
+    );
     drop(store);
-    let part = read_at(&open(disk), &[place(Kind::Set, 4)]);
-    assert_eq!(part.register().unwrap().value, Some(&value[..]));
-    assert_eq!(part.elements().map(|elements| elements.len(Kind::Set)), Some(1));
+    let projection = read_projection(&open(disk), &[element_id(ElementKind::Set, 4)]);
+    assert_eq!(projection.register().unwrap().value, Some(&value[..]));
+    assert_eq!(projection.elements().map(|elements| elements.len(ElementKind::Set)), Some(1));
 }
 
-fn a_collection_that_is_written_all_the_time_comes_into_memory(disk: &Disk) {
+fn a_continuously_written_collection_can_be_cached(disk: &Disk) {
     let (store, key) = (open(disk), KeyRef::new(0, KEY));
-    let all: Vec<(Place, bool)> = (0..200).map(|number| (place(Kind::Set, number), true)).collect();
-    change(&store, 1, &all);
+    let all: Vec<(ElementId, bool)> =
+        (0..200).map(|number| (element_id(ElementKind::Set, number), true)).collect();
+    write_elements(&store, 1, &all);
     drop(store);
     let store = open(disk);
-    let is_over = AtomicBool::default();
-    let (say_begun, begun) = mpsc::channel();
+    let is_done = AtomicBool::default();
+    let (started_sender, started) = mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut hlc = 2;
-            while !is_over.load(Ordering::SeqCst) {
-                change(&store, hlc, &[(place(Kind::Set, (hlc % 250) as u8), hlc % 2 == 0)]);
+            while !is_done.load(Ordering::SeqCst) {
+                write_elements(
+                    &store,
+                    hlc,
+                    &[(element_id(ElementKind::Set, (hlc % 250) as u8), hlc % 2 == 0)],
+                );
                 hlc += 1;
-                let _ = say_begun.send(());
+                let _ = started_sender.send(());
             }
         });
-        begun.recv().unwrap();
+        started.recv().unwrap();
         let is_warm = (0..1_000).any(|_| {
             store.warm(key).unwrap();
             store.try_read(key).unwrap().is_some()
         });
-        is_over.store(true, Ordering::SeqCst);
+        is_done.store(true, Ordering::SeqCst);
         assert!(is_warm);
     });
     let warm = store.try_read(key).unwrap().unwrap();
@@ -140,17 +164,26 @@ fn a_collection_that_is_written_all_the_time_comes_into_memory(disk: &Disk) {
     assert_eq!(open(disk).read(key).unwrap(), warm);
 }
 
-fn a_collection_weighs_as_its_elements_until_it_is_deleted_and_they_go(disk: &Disk) {
+fn measuring_counts_elements_and_removes_those_of_deleted_collections(disk: &Disk) {
     let store = open(disk);
-    let all = Weigh { from: 0, keys: 9, now: UnixMillis(0), chosen: SlotSet::default(), with_samples: false };
-    let weights = [1, 2, 3, 4, 5, 6].map(|number| {
-        change(&store, number.into(), &[(place(Kind::Set, number), true)]);
-        store.weigh(&all).unwrap().bytes
+    let request = MeasureRequest {
+        from: 0,
+        keys: 9,
+        now: UnixMillis(0),
+        selected: SlotSet::default(),
+        with_samples: false,
+    };
+    let sizes = [1, 2, 3, 4, 5, 6].map(|number| {
+        write_elements(&store, number.into(), &[(element_id(ElementKind::Set, number), true)]);
+        store.measure(&request).unwrap().bytes
     });
-    let each = weights[1] - weights[0];
-    assert!(each > 0 && weights.windows(2).all(|two| two[1] - two[0] == each), "{weights:?}");
+    let element_bytes = sizes[1] - sizes[0];
+    assert!(
+        element_bytes > 0 && sizes.windows(2).all(|pair| pair[1] - pair[0] == element_bytes),
+        "{sizes:?}"
+    );
     commit(&store, &[delete(KEY, 7)]);
-    assert_eq!(store.weigh(&all).unwrap().bytes, 0);
+    assert_eq!(store.measure(&request).unwrap().bytes, 0);
     store.compact().unwrap();
     assert_eq!(store.stats().engine.rows_estimated, 1, "only the tombstone remains");
 }

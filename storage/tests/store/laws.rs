@@ -1,9 +1,9 @@
 //! The algebraic laws of `apply`, checked on whole stores with random histories. Rows may arrive in any
 //! order, repeatedly and in any batches, and every engine ends with the same records.
 
-use crate::common::{self, Disk, commit, live, set, state, version};
+use crate::common::{self, Disk, commit, live_keys, set, state, version};
 use gyre_storage::siblings::{Sibling, SiblingSet};
-use gyre_storage::{Body, Cell, KeyRef, Record, Row, Store, SweepPass, UnixMillis, Version, View};
+use gyre_storage::{Body, Cell, KeyRef, Record, Row, Store, SweepPass, UnixMillis, ValueView, Version};
 use proptest::prelude::*;
 
 const KEYS: [&[u8]; 5] = [b"", b"a", b"aa", b"{a}b", b"\xff"];
@@ -55,7 +55,7 @@ fn without_expired(set: &[u8]) -> &'static [u8] {
         let is_swept = sibling.expiry.is_some();
         swept.put(Sibling { is_swept, value: if is_swept { b"" } else { sibling.value }, ..*sibling });
     }
-    set.seen().iter().for_each(|dot| swept.see(dot));
+    set.seen().iter().for_each(|dot| swept.observe(dot));
     let mut bytes = Vec::new();
     swept.encode(&mut bytes);
     Vec::leak(bytes)
@@ -71,16 +71,16 @@ fn siblings(plain: Row<'static>, actor: u64, hlc: u64) -> Row<'static> {
     Row { cell: row.cell, body: row.body, ..plain }
 }
 
-fn apply(store: &Store, rows: &[Row<'_>], cuts: usize) {
-    for batch in rows.chunks(cuts.max(1)) {
+fn apply(store: &Store, rows: &[Row<'_>], batch_rows: usize) {
+    for batch in rows.chunks(batch_rows.max(1)) {
         commit(store, batch);
     }
 }
 
 /// The database, the key, its digest in the Merkle tree, and its value at `LATE`.
-type Late<'a> = (u8, &'a [u8], Option<u64>, Option<View<'a>>);
+type FinalState<'a> = (u8, &'a [u8], Option<u64>, Option<ValueView<'a>>);
 
-fn late(state: &[(u8, Vec<u8>, Record)]) -> Vec<Late<'_>> {
+fn final_state(state: &[(u8, Vec<u8>, Record)]) -> Vec<FinalState<'_>> {
     state
         .iter()
         .map(|(db, key, record)| (*db, &key[..], record.state_digest(Version::ZERO), record.view(LATE)))
@@ -101,38 +101,42 @@ fn reads_agree_with_the_scan(store: &Store) {
     let state = state(store);
     for db in 0..2 {
         let alive = state.iter().filter(|(of, _, record)| *of == db && record.view(LATE).is_some()).count();
-        assert_eq!(live(store, db, LATE), alive as u64);
+        assert_eq!(live_keys(store, db, LATE), alive as u64);
         for key in KEYS {
             let scanned = state.iter().find(|(d, k, _)| *d == db && k == key).map(|(_, _, record)| record);
             let read = store.read(KeyRef::new(db, key)).unwrap();
-            let horizon = store.horizon(db);
-            let scanned = scanned.cloned().unwrap_or_default().under_horizon(horizon);
+            let flush_version = store.flush_version(db);
+            let scanned = scanned.cloned().unwrap_or_default().apply_flush_version(flush_version);
             assert_eq!(read.digest(), scanned.digest(), "read {read:?}, scanned {scanned:?}");
             assert_eq!(read.view(LATE), scanned.view(LATE));
         }
     }
 }
 
-fn laws(rows: &[Row<'static>], shuffled: &[Row<'static>], cuts: usize, disk: impl Fn() -> Disk) {
+fn laws(rows: &[Row<'static>], shuffled: &[Row<'static>], batch_rows: usize, disk: impl Fn() -> Disk) {
     let [first, second, third] = [disk(), disk(), disk()];
-    let straight = first.open();
-    apply(&straight, rows, cuts);
-    let expected = state(&straight);
+    let in_order = first.open();
+    apply(&in_order, rows, batch_rows);
+    let expected = state(&in_order);
     let commuted = second.open();
-    apply(&commuted, shuffled, cuts + 1);
-    assert_eq!(late(&state(&commuted)), late(&expected), "apply commutes and associates");
+    apply(&commuted, shuffled, batch_rows + 1);
+    assert_eq!(final_state(&state(&commuted)), final_state(&expected), "apply commutes and associates");
     let repeated = third.open();
     apply(&repeated, shuffled, 2);
     sweep(&repeated);
     apply(&repeated, rows, 3);
-    assert_eq!(late(&state(&repeated)), late(&expected), "apply is idempotent, even across a sweep");
-    for store in [&straight, &commuted, &repeated] {
+    assert_eq!(
+        final_state(&state(&repeated)),
+        final_state(&expected),
+        "apply is idempotent, even across a sweep"
+    );
+    for store in [&in_order, &commuted, &repeated] {
         reads_agree_with_the_scan(store);
         sweep(store);
         assert!(store.expired(LATE, 1).unwrap().is_empty());
     }
-    let expected = state(&straight);
-    for store in [&straight, &commuted, &repeated] {
+    let expected = state(&in_order);
+    for store in [&in_order, &commuted, &repeated] {
         assert_eq!(state(store), expected, "after sweeping, all stores are byte-identical");
         reads_agree_with_the_scan(store);
         store.compact().unwrap();
@@ -149,14 +153,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn apply_commutes_associates_and_is_idempotent((rows, shuffled, cuts) in history()) {
-        laws(&rows, &shuffled, cuts, Disk::memory);
+    fn apply_commutes_associates_and_is_idempotent((rows, shuffled, batch_rows) in history()) {
+        laws(&rows, &shuffled, batch_rows, Disk::memory);
     }
 
     #[test]
     fn merge_of_records_commutes_associates_and_is_idempotent(rows in prop::collection::vec(any_row(), 3..12)) {
         let record = |part: &[Row<'static>]| {
-            part.iter().fold(Record::ABSENT, |record, row| record.merge(&Record::of_row(row)))
+            part.iter().fold(Record::ABSENT, |record, row| record.merge(&Record::from_row(row)))
         };
         let third = rows.len() / 3;
         // The third record includes the rows of the first in swept form.
@@ -167,10 +171,10 @@ proptest! {
         prop_assert_eq!(a.merge(&c), c.merge(&a));
         prop_assert_eq!(a.merge(&b).merge(&c), a.merge(&b.merge(&c)));
         prop_assert_eq!(&a.merge(&a), &a);
-        let horizon = version(6, 0);
+        let flush_version = version(6, 0);
         prop_assert_eq!(
-            a.merge(&b).under_horizon(horizon),
-            a.under_horizon(horizon).merge(&b.under_horizon(horizon)),
+            a.merge(&b).apply_flush_version(flush_version),
+            a.apply_flush_version(flush_version).merge(&b.apply_flush_version(flush_version)),
             "flushes distribute over merges"
         );
     }
@@ -181,26 +185,26 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn laws_hold_on_rocksdb((rows, shuffled, cuts) in history()) {
-        laws(&rows, &shuffled, cuts, Disk::rocks);
+    fn laws_hold_on_rocksdb((rows, shuffled, batch_rows) in history()) {
+        laws(&rows, &shuffled, batch_rows, Disk::rocks);
     }
 
     #[test]
-    fn engines_agree_on_random_histories((rows, _, cuts) in history(), horizon in 0..12u64) {
+    fn engines_agree_on_random_histories((rows, _, batch_rows) in history(), flush_version in 0..12u64) {
         let [memory, rocks] = [Disk::memory(), Disk::rocks()];
         let stores = [memory.open(), rocks.open()];
         let half = rows.len() / 2;
         for store in &stores {
-            apply(store, &rows[..half], cuts);
-            store.set_horizons(&[version(horizon, 0)]).unwrap();
+            apply(store, &rows[..half], batch_rows);
+            store.set_flush_versions(&[version(flush_version, 0)]).unwrap();
             store.compact().unwrap();
-            apply(store, &rows[half..], cuts);
+            apply(store, &rows[half..], batch_rows);
         }
         prop_assert_eq!(state(&stores[0]), state(&stores[1]));
         let now = UnixMillis(500);
         prop_assert_eq!(
-            live(&stores[0], 0, now),
-            live(&stores[1], 0, now)
+            live_keys(&stores[0], 0, now),
+            live_keys(&stores[1], 0, now)
         );
         prop_assert_eq!(stores[0].expired(now, 100).unwrap(), stores[1].expired(now, 100).unwrap());
         for store in &stores {

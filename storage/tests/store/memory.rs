@@ -20,7 +20,7 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         values.extend_from_slice(&state.rotate_left(29).wrapping_mul(state).to_le_bytes());
     }
-    let mut most = 0;
+    let mut peak_bytes = 0;
     for version in 1..=30 {
         let keys: Vec<[u8; 1]> = (b'a'..=b'p').map(|key| [key]).collect();
         let rows: Vec<Row<'_>> = keys
@@ -29,9 +29,9 @@ fn batches_larger_than_a_memtable_wait_until_earlier_ones_are_flushed() {
             .map(|(key, value)| set(key, version, value))
             .collect();
         commit(&store, &rows);
-        most = most.max(store.stats().engine.memtable_bytes);
+        peak_bytes = peak_bytes.max(store.stats().engine.memtable_bytes);
     }
     // Allow for four flushes, plus one batch admitted before the limit was reached.
     let bound = (4 * MEMTABLE_BYTES + BATCH_BYTES + MEMTABLE_BYTES) as u64;
-    assert!(most <= bound, "{most} bytes in memtables, {bound} allowed");
+    assert!(peak_bytes <= bound, "{peak_bytes} bytes in memtables, {bound} allowed");
 }

@@ -1,12 +1,12 @@
 //! Tests of tombstone GC. Keys that are dead at a slot's GC watermark are hidden and then removed, and
 //! replicas agree whether or not they have purged.
 
-use crate::common::{self, Disk, commit, contract, count, delete, expiring, read, set, state, version};
+use crate::common::{self, Disk, commit, contract, counter, delete, expiring, read, set, state, version};
 use gyre_storage::siblings::PLAIN;
-use gyre_storage::tree::{PrefixRange, RangeSum};
+use gyre_storage::tree::{PrefixRange, RangeDigest};
 use gyre_storage::{
-    Body, Cell, Hlc, KeyRef, PREFIX_END, PurgeHorizon, PurgeStep, Record, Row, Slot, SlotSet, Store,
-    SweepPass, UnixMillis, Version, View,
+    Body, Cell, GcWatermark, Hlc, KeyRef, PREFIX_END, PurgeStep, Record, Row, Slot, SlotSet, Store,
+    SweepPass, UnixMillis, ValueView, Version,
 };
 use proptest::prelude::*;
 
@@ -19,36 +19,36 @@ const fn at(ms: u64) -> Hlc {
     Hlc(ms << 16)
 }
 
-fn horizon(hidden: u64, counted: u64, purged: u64) -> PurgeHorizon {
-    PurgeHorizon { hidden: at(hidden), counted: at(counted), purged: at(purged) }
+fn watermark(hidden: u64, counted: u64, purged: u64) -> GcWatermark {
+    GcWatermark { hidden: at(hidden), counted: at(counted), purged: at(purged) }
 }
 
 contract! {
-    the_steps_hide_and_then_remove,
-    horizons_are_durable_and_never_fall_nor_overtake,
-    what_lives_or_is_newer_stays,
-    all_rows_of_a_dead_key_go_at_once,
-    counters_that_begin_at_nothing_live_beside_what_is_dead,
-    such_counters_are_found_and_counted,
-    counters_on_a_flush_outlive_what_was_deleted_before_it,
-    void_counter_cells_of_live_keys_go,
-    siblings_that_are_all_deleted_or_expired_are_dead,
-    void_sibling_cells_go_and_what_counts_stays,
-    siblings_of_a_key_that_is_dead_live_wherever_it_is_hidden,
-    trees_do_not_tell_who_has_purged,
-    a_key_with_a_hint_is_left_alone,
-    pages_go_through_a_slot,
-    a_step_goes_from_slot_to_slot_until_it_has_looked_at_enough,
-    a_crash_brings_back_a_whole_key_or_nothing,
+    gc_phases_first_hide_a_dead_key_and_then_remove_it,
+    gc_watermarks_are_durable_monotonic_and_ordered_by_phase,
+    live_keys_and_newer_rows_are_not_purged,
+    all_rows_of_a_dead_key_are_purged_together,
+    a_new_counter_on_a_dead_key_survives_the_purge,
+    a_new_counter_on_a_dead_key_is_scanned_and_counted,
+    a_counter_based_on_a_flush_version_survives_the_purge_of_older_rows,
+    superseded_counter_cells_of_live_keys_are_purged,
+    a_key_is_dead_once_all_siblings_are_deleted_or_expired,
+    only_superseded_sibling_cells_are_purged,
+    a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase,
+    merkle_digests_are_the_same_before_and_after_a_purge,
+    a_key_with_a_hint_is_not_purged,
+    a_slot_is_purged_in_pages,
+    a_step_continues_across_slots_until_its_key_limit,
+    a_crash_restores_all_purged_rows_of_a_key_or_none,
 }
 
 fn slot(key: &[u8]) -> Slot {
     KeyRef::new(0, key).slot()
 }
 
-fn raise(store: &Store, keys: &[&[u8]], to: PurgeHorizon) {
+fn raise(store: &Store, keys: &[&[u8]], to: GcWatermark) {
     let raised: Vec<_> = keys.iter().map(|key| (slot(key), to)).collect();
-    store.raise_purge_horizons(&raised).unwrap();
+    store.raise_gc_watermarks(&raised).unwrap();
 }
 
 fn purge(store: &Store, key: &[u8]) -> PurgeStep {
@@ -59,24 +59,24 @@ fn keys_on_disk(store: &Store) -> usize {
     state(store).len()
 }
 
-fn sum(store: &Store) -> RangeSum {
-    store.tree_sums(&[PrefixRange::ALL]).unwrap()[0]
+fn digest(store: &Store) -> RangeDigest {
+    store.range_digests(&[PrefixRange::ALL]).unwrap()[0]
 }
 
-fn the_steps_hide_and_then_remove(disk: &Disk) {
+fn gc_phases_first_hide_a_dead_key_and_then_remove_it(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", ms(5), b"v"), delete(b"k", ms(6)), set(b"other", ms(1), b"w")]);
     assert_eq!(read(&store, b"k").base(), version(ms(6), 1));
     assert_eq!(purge(&store, b"k"), PurgeStep::default(), "without a GC watermark, no key is scanned");
-    raise(&store, &[b"k"], horizon(6, 0, 0));
-    let ghost = read(&store, b"k");
-    assert!(ghost.is_ghost() && ghost.rows(KeyRef::new(0, b"k")).next().is_none());
-    assert_eq!(ghost.digest(), Record::ABSENT.digest());
-    assert!(ghost.register().unwrap().is_expired(UnixMillis(0)), "an increment begins a new register");
-    raise(&store, &[b"k"], horizon(6, 6, 0));
+    raise(&store, &[b"k"], watermark(6, 0, 0));
+    let purge_marker = read(&store, b"k");
+    assert!(purge_marker.is_purge_marker() && purge_marker.rows(KeyRef::new(0, b"k")).next().is_none());
+    assert_eq!(purge_marker.digest(), Record::ABSENT.digest());
+    assert!(purge_marker.register().unwrap().is_expired(UnixMillis(0)), "an increment begins a new register");
+    raise(&store, &[b"k"], watermark(6, 6, 0));
     assert!(read(&store, b"k").is_absent(), "an increment treats the key as new");
     assert_eq!(purge(&store, b"k").rows, 0);
-    raise(&store, &[b"k"], horizon(6, 6, 6));
+    raise(&store, &[b"k"], watermark(6, 6, 6));
     assert_eq!(keys_on_disk(&store), 2);
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows, step.busy, step.next), (1, 2, 0, None));
@@ -86,42 +86,45 @@ fn the_steps_hide_and_then_remove(disk: &Disk) {
     assert!(read(&store, b"k").is_absent());
     assert_eq!(purge(&store, b"k").keys, 1);
     commit(&store, &[set(b"k", ms(9), b"again")]);
-    assert_eq!(read(&store, b"k").view(UnixMillis(0)), Some(View::Bytes(b"again")));
+    assert_eq!(read(&store, b"k").view(UnixMillis(0)), Some(ValueView::Bytes(b"again")));
 }
 
-fn horizons_are_durable_and_never_fall_nor_overtake(disk: &Disk) {
+fn gc_watermarks_are_durable_monotonic_and_ordered_by_phase(disk: &Disk) {
     let store = disk.open();
-    let of = |store: &Store| store.purge_horizon(slot(b"k"));
-    raise(&store, &[b"k"], horizon(5, 9, 7));
-    assert_eq!(of(&store), horizon(5, 5, 5));
-    raise(&store, &[b"k"], horizon(8, 3, 1));
-    assert_eq!(of(&store), horizon(8, 5, 5));
-    assert_eq!(store.purge_horizon(slot(b"other")), PurgeHorizon::default());
-    store.raise_purge_horizons(&[(gyre_storage::SLOTS, horizon(1, 1, 1))]).unwrap();
+    let of = |store: &Store| store.gc_watermark(slot(b"k"));
+    raise(&store, &[b"k"], watermark(5, 9, 7));
+    assert_eq!(of(&store), watermark(5, 5, 5));
+    raise(&store, &[b"k"], watermark(8, 3, 1));
+    assert_eq!(of(&store), watermark(8, 5, 5));
+    assert_eq!(store.gc_watermark(slot(b"other")), GcWatermark::default());
+    store.raise_gc_watermarks(&[(gyre_storage::SLOTS, watermark(1, 1, 1))]).unwrap();
     drop(store);
     let store = disk.open();
-    assert_eq!(of(&store), horizon(8, 5, 5));
+    assert_eq!(of(&store), watermark(8, 5, 5));
     store
-        .raise_purge_horizons(&[(0, horizon(1, 1, 1)), (gyre_storage::SLOTS - 1, horizon(2, 2, 2))])
+        .raise_gc_watermarks(&[(0, watermark(1, 1, 1)), (gyre_storage::SLOTS - 1, watermark(2, 2, 2))])
         .unwrap();
     drop(store);
     let store = disk.open();
-    assert_eq!(store.purge_horizon(gyre_storage::SLOTS - 1), horizon(2, 2, 2));
-    assert_eq!(store.purge_horizon(0), horizon(1, 1, 1));
+    assert_eq!(store.gc_watermark(gyre_storage::SLOTS - 1), watermark(2, 2, 2));
+    assert_eq!(store.gc_watermark(0), watermark(1, 1, 1));
 }
 
-fn what_lives_or_is_newer_stays(disk: &Disk) {
+fn live_keys_and_newer_rows_are_not_purged(disk: &Disk) {
     let store = disk.open();
     let keys: [&[u8]; 6] = [b"live", b"later", b"expires", b"counter", b"on-tombstone", b"expired"];
     commit(
         &store,
         &[set(b"live", ms(1), b"v"), delete(b"later", ms(21)), expiring(b"expires", ms(1), b"v", 21)],
     );
-    commit(&store, &[count(b"counter", 1, ms(1), Version::ZERO, 3)]);
-    commit(&store, &[delete(b"on-tombstone", ms(1)), count(b"on-tombstone", 1, ms(2), version(ms(1), 1), 4)]);
+    commit(&store, &[counter(b"counter", 1, ms(1), Version::ZERO, 3)]);
+    commit(
+        &store,
+        &[delete(b"on-tombstone", ms(1)), counter(b"on-tombstone", 1, ms(2), version(ms(1), 1), 4)],
+    );
     commit(&store, &[expiring(b"expired", ms(1), b"v", 20)]);
     let before = keys.map(|key| read(&store, key));
-    raise(&store, &keys, horizon(20, 20, 20));
+    raise(&store, &keys, watermark(20, 20, 20));
     for (key, before) in keys.iter().zip(&before).take(5) {
         assert_eq!(&read(&store, key), before, "{}", String::from_utf8_lossy(key));
         assert_eq!(purge(&store, key).rows, 0);
@@ -132,15 +135,15 @@ fn what_lives_or_is_newer_stays(disk: &Disk) {
     assert_eq!(store.expired(UnixMillis(21), 9).unwrap().len(), 1);
 }
 
-fn all_rows_of_a_dead_key_go_at_once(disk: &Disk) {
+fn all_rows_of_a_dead_key_are_purged_together(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"k", ms(1), b"1"), set(b"k", ms(2), b"2"), expiring(b"k", ms(3), b"3", 50)]);
     commit(
         &store,
-        &[count(b"k", 7, ms(4), version(ms(2), 1), 9), count(b"k", 8, ms(5), version(ms(3), 1), 9)],
+        &[counter(b"k", 7, ms(4), version(ms(2), 1), 9), counter(b"k", 8, ms(5), version(ms(3), 1), 9)],
     );
     commit(&store, &[delete(b"k", ms(6))]);
-    raise(&store, &[b"k"], horizon(9, 9, 9));
+    raise(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows), (1, 6), "older rows, superseded cells, the tombstone");
     assert_eq!(keys_on_disk(&store), 0);
@@ -149,67 +152,70 @@ fn all_rows_of_a_dead_key_go_at_once(disk: &Disk) {
     assert_eq!(keys_on_disk(&disk.open()), 0);
 }
 
-fn counters_that_begin_at_nothing_live_beside_what_is_dead(disk: &Disk) {
+fn a_new_counter_on_a_dead_key_survives_the_purge(disk: &Disk) {
     let [purged, hiding] = [disk.open(), Disk::memory().open()];
     for store in [&purged, &hiding] {
         commit(
             store,
-            &[set(b"n", ms(1), b"100"), count(b"n", 1, ms(2), Version::ZERO, 50), delete(b"n", ms(3))],
+            &[set(b"n", ms(1), b"100"), counter(b"n", 1, ms(2), Version::ZERO, 50), delete(b"n", ms(3))],
         );
-        raise(store, &[b"n"], horizon(5, 5, 5));
+        raise(store, &[b"n"], watermark(5, 5, 5));
     }
     purge(&purged, b"n");
     for store in [&purged, &hiding] {
-        commit(store, &[count(b"n", 2, ms(8), Version::ZERO, 7)]);
-        assert_eq!(read(store, b"n").view(UnixMillis(0)), Some(View::Integer(7)));
+        commit(store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
+        assert_eq!(read(store, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
     }
     assert_eq!(read(&purged, b"n"), read(&hiding, b"n"));
-    assert_eq!(sum(&purged), sum(&hiding));
+    assert_eq!(digest(&purged), digest(&hiding));
     // A lagging replica returns a purge marker or nothing. The merged record keeps the counter either way.
-    let ghost = Record::of_row(&delete(b"n", ms(3))).without_dead(at(5));
-    for lagging in [ghost, Record::ABSENT] {
+    let purge_marker = Record::from_row(&delete(b"n", ms(3))).apply_gc_watermark(at(5));
+    for lagging in [purge_marker, Record::ABSENT] {
         let merged = [lagging.merge(&read(&purged, b"n")), read(&purged, b"n").merge(&lagging)];
         assert_eq!(merged, [read(&purged, b"n"), read(&purged, b"n")]);
     }
     assert_eq!(purge(&hiding, b"n").rows, 3, "dead rows are removed, the new cell stays");
-    assert_eq!(read(&hiding, b"n").view(UnixMillis(0)), Some(View::Integer(7)));
+    assert_eq!(read(&hiding, b"n").view(UnixMillis(0)), Some(ValueView::Integer(7)));
 }
 
-fn such_counters_are_found_and_counted(disk: &Disk) {
+fn a_new_counter_on_a_dead_key_is_scanned_and_counted(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[delete(b"n", ms(3))]);
-    raise(&store, &[b"n"], horizon(5, 5, 0));
-    commit(&store, &[count(b"n", 2, ms(8), Version::ZERO, 7)]);
+    raise(&store, &[b"n"], watermark(5, 5, 0));
+    commit(&store, &[counter(b"n", 2, ms(8), Version::ZERO, 7)]);
     for _ in 0..2 {
         let found = store.live_keys(0, 0, PREFIX_END, 9, 1_000, UnixMillis(0)).unwrap().keys;
         assert_eq!((found.len(), found[0].digest), (1, read(&store, b"n").digest()));
         assert_eq!(store.count_keys(&SlotSet::all(), UnixMillis(0)).unwrap()[0].keys, 1);
-        raise(&store, &[b"n"], horizon(5, 5, 5));
+        raise(&store, &[b"n"], watermark(5, 5, 5));
         purge(&store, b"n");
     }
 }
 
-fn counters_on_a_flush_outlive_what_was_deleted_before_it(disk: &Disk) {
+fn a_counter_based_on_a_flush_version_survives_the_purge_of_older_rows(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[delete(b"deleted", ms(1)), expiring(b"expired", ms(1), b"v", 2)]);
-    store.set_horizons(&[version(ms(3), 1)]).unwrap();
+    store.set_flush_versions(&[version(ms(3), 1)]).unwrap();
     for key in [b"deleted", b"expired"] {
-        commit(&store, &[count(key, 1, ms(4), version(ms(3), 1), 7)]);
-        raise(&store, &[key], horizon(9, 9, 9));
+        commit(&store, &[counter(key, 1, ms(4), version(ms(3), 1), 7)]);
+        raise(&store, &[key], watermark(9, 9, 9));
         purge(&store, key);
-        assert_eq!(read(&store, key).view(UnixMillis(9)), Some(View::Integer(7)));
+        assert_eq!(read(&store, key).view(UnixMillis(9)), Some(ValueView::Integer(7)));
     }
 }
 
-fn void_counter_cells_of_live_keys_go(disk: &Disk) {
+fn superseded_counter_cells_of_live_keys_are_purged(disk: &Disk) {
     let store = disk.open();
-    commit(&store, &[count(b"n", 1, ms(1), Version::ZERO, 5), count(b"n", 2, ms(2), Version::ZERO, 6)]);
-    commit(&store, &[set(b"n", ms(3), b"10"), count(b"n", 2, ms(4), version(ms(3), 1), 1)]);
-    raise(&store, &[b"n"], horizon(5, 5, 5));
+    commit(&store, &[counter(b"n", 1, ms(1), Version::ZERO, 5), counter(b"n", 2, ms(2), Version::ZERO, 6)]);
+    commit(&store, &[set(b"n", ms(3), b"10"), counter(b"n", 2, ms(4), version(ms(3), 1), 1)]);
+    raise(&store, &[b"n"], watermark(5, 5, 5));
     let step = purge(&store, b"n");
     assert_eq!((step.keys, step.rows), (0, 2));
-    let left = read(&store, b"n");
-    assert_eq!((left.counters().count(), left.view(UnixMillis(0))), (1, Some(View::Integer(11))));
+    let remaining = read(&store, b"n");
+    assert_eq!(
+        (remaining.counters().count(), remaining.view(UnixMillis(0))),
+        (1, Some(ValueView::Integer(11)))
+    );
 }
 
 /// The row of a sibling cell of key k.
@@ -224,106 +230,106 @@ fn siblings(
     common::siblings(b"k", actor, hlc, base, seen, &values)
 }
 
-fn siblings_that_are_all_deleted_or_expired_are_dead(disk: &Disk) {
+fn a_key_is_dead_once_all_siblings_are_deleted_or_expired(disk: &Disk) {
     let store = disk.open();
     let base = version(ms(1), 1);
     commit(&store, &[set(b"k", ms(1), b"v"), siblings(1, ms(2), base, &[], &[(ms(2), Some(4))])]);
-    raise(&store, &[b"k"], horizon(9, 9, 9));
+    raise(&store, &[b"k"], watermark(9, 9, 9));
     assert_eq!(purge(&store, b"k").keys, 0, "no context covers the plain value");
-    assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(View::Bytes(b"v")));
+    assert_eq!(read(&store, b"k").view(UnixMillis(99)), Some(ValueView::Bytes(b"v")));
     commit(&store, &[siblings(1, ms(5), base, &[(PLAIN, ms(1))], &[(ms(5), Some(7))])]);
     assert!(read(&store, b"k").is_absent());
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows, keys_on_disk(&store)), (1, 3, 0));
-    assert_eq!(sum(&store).keys, 0);
+    assert_eq!(digest(&store).keys, 0);
 }
 
-fn void_sibling_cells_go_and_what_counts_stays(disk: &Disk) {
+fn only_superseded_sibling_cells_are_purged(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[siblings(1, ms(2), Version::ZERO, &[], &[(ms(2), None)])]);
     commit(&store, &[siblings(2, ms(3), Version::ZERO, &[], &[(ms(3), None)])]);
     let seen = [(1, ms(2)), (2, ms(3))];
     commit(&store, &[siblings(3, ms(4), Version::ZERO, &seen, &[(ms(4), None)])]);
-    let before = (read(&store, b"k"), sum(&store));
-    raise(&store, &[b"k"], horizon(2, 2, 2));
+    let before = (read(&store, b"k"), digest(&store));
+    raise(&store, &[b"k"], watermark(2, 2, 2));
     assert_eq!(purge(&store, b"k").rows, 1, "only rows up to the GC watermark");
-    raise(&store, &[b"k"], horizon(9, 9, 9));
+    raise(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows), (0, 1));
-    assert_eq!((read(&store, b"k"), sum(&store)), before);
+    assert_eq!((read(&store, b"k"), digest(&store)), before);
     assert_eq!(read(&store, b"k").sibling_cells().count(), 1);
 }
 
-fn siblings_of_a_key_that_is_dead_live_wherever_it_is_hidden(disk: &Disk) {
-    let [hiding, showing, gone] = [disk.open(), Disk::memory().open(), Disk::memory().open()];
+fn a_new_sibling_of_a_dead_key_is_visible_in_every_gc_phase(disk: &Disk) {
+    let [hiding, showing, empty] = [disk.open(), Disk::memory().open(), Disk::memory().open()];
     for store in [&hiding, &showing] {
         commit(store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
     }
-    raise(&hiding, &[b"k"], horizon(5, 0, 0));
+    raise(&hiding, &[b"k"], watermark(5, 0, 0));
     // A replica that hides the tombstone must not start from the zero base, or replicas that still show it
     // would treat the write as deleted.
-    let ghost = read(&hiding, b"k");
-    let base = ghost.sibling_state().base;
-    assert!(ghost.is_ghost() && base > read(&showing, b"k").base());
+    let purge_marker = read(&hiding, b"k");
+    let base = purge_marker.sibling_state().base;
+    assert!(purge_marker.is_purge_marker() && base > read(&showing, b"k").base());
     let row = siblings(1, ms(9), base, &[], &[(ms(9), None)]);
-    for store in [&hiding, &showing, &gone] {
+    for store in [&hiding, &showing, &empty] {
         commit(store, &[row]);
-        assert_eq!(read(store, b"k").view(UnixMillis(0)), Some(View::Bytes(b"v")));
+        assert_eq!(read(store, b"k").view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
     }
     // Once all replicas hide it, a write starts from the zero base.
     let store = Disk::memory().open();
     commit(&store, &[set(b"k", ms(1), b"v"), delete(b"k", ms(2))]);
-    raise(&store, &[b"k"], horizon(5, 5, 0));
+    raise(&store, &[b"k"], watermark(5, 5, 0));
     assert!(read(&store, b"k").is_absent());
     commit(&store, &[siblings(1, ms(9), Version::ZERO, &[], &[(ms(9), None)])]);
-    let shown = read(&store, b"k");
-    assert_eq!(shown.view(UnixMillis(0)), Some(View::Bytes(b"v")));
-    raise(&store, &[b"k"], horizon(5, 5, 5));
+    let visible = read(&store, b"k");
+    assert_eq!(visible.view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
+    raise(&store, &[b"k"], watermark(5, 5, 5));
     assert_eq!(purge(&store, b"k").rows, 2);
-    assert_eq!(read(&store, b"k"), shown);
+    assert_eq!(read(&store, b"k"), visible);
 }
 
-fn trees_do_not_tell_who_has_purged(disk: &Disk) {
+fn merkle_digests_are_the_same_before_and_after_a_purge(disk: &Disk) {
     let [one, other] = [disk.open(), Disk::memory().open()];
     let rows =
         [delete(b"a", ms(1)), set(b"b", ms(2), b"v"), expiring(b"c", ms(1), b"v", 3), delete(b"d", ms(9))];
     for store in [&one, &other] {
         commit(store, &rows);
     }
-    let before = sum(&one);
+    let before = digest(&one);
     assert_eq!(before.keys, 4);
     for store in [&one, &other] {
-        raise(store, &[b"a", b"b", b"c", b"d"], horizon(5, 5, 5));
+        raise(store, &[b"a", b"b", b"c", b"d"], watermark(5, 5, 5));
     }
     for key in [b"a", b"c"] {
         assert_eq!(purge(&one, key).keys, 1);
     }
-    assert_eq!((sum(&one), sum(&one).keys), (sum(&other), 2));
+    assert_eq!((digest(&one), digest(&one).keys), (digest(&other), 2));
     assert_eq!(one.key_states(PrefixRange::ALL, 9).unwrap(), other.key_states(PrefixRange::ALL, 9).unwrap());
 }
 
-fn a_key_with_a_hint_is_left_alone(disk: &Disk) {
+fn a_key_with_a_hint_is_not_purged(disk: &Disk) {
     let store = disk.open();
     let mut batch = store.batch();
     batch.push(&delete(b"k", ms(1)));
     store.hint(&mut batch, 9, KeyRef::new(0, b"k"), version(ms(1), 1));
     store.commit(&mut batch).unwrap();
-    raise(&store, &[b"k"], horizon(5, 5, 5));
+    raise(&store, &[b"k"], watermark(5, 5, 5));
     assert_eq!((purge(&store, b"k").busy, keys_on_disk(&store)), (1, 1));
     store.drop_hints(9, &store.hints_page(9, None, 9).unwrap()).unwrap();
     assert_eq!((purge(&store, b"k").keys, keys_on_disk(&store)), (1, 0));
 }
 
-fn pages_go_through_a_slot(disk: &Disk) {
+fn a_slot_is_purged_in_pages(disk: &Disk) {
     let store = disk.open();
     for number in 0..100 {
         commit(&store, &[delete(format!("{{tag}}{number}").as_bytes(), ms(1))]);
     }
-    raise(&store, &[b"{tag}"], horizon(5, 5, 5));
+    raise(&store, &[b"{tag}"], watermark(5, 5, 5));
     let (mut from, mut keys, mut steps) = (None, 0, 0);
     loop {
         let step = store.purge(slot(b"tag"), from, 30).unwrap();
-        assert!(step.looked_at <= 31);
+        assert!(step.scanned <= 31);
         keys += step.keys;
         steps += 1;
         from = step.next;
@@ -334,14 +340,14 @@ fn pages_go_through_a_slot(disk: &Disk) {
     assert_eq!((keys, steps, keys_on_disk(&store)), (100, 4, 0));
 }
 
-fn a_step_goes_from_slot_to_slot_until_it_has_looked_at_enough(disk: &Disk) {
+fn a_step_continues_across_slots_until_its_key_limit(disk: &Disk) {
     let store = disk.open();
     for number in 0..40 {
         for tag in ["a", "b", "c"] {
             commit(&store, &[delete(format!("{{{tag}}}{number}").as_bytes(), ms(1))]);
         }
     }
-    raise(&store, &[b"a", b"b", b"c"], horizon(5, 5, 5));
+    raise(&store, &[b"a", b"b", b"c"], watermark(5, 5, 5));
     let slots = [b"a", b"b", b"c"].map(|tag| (slot(tag), None));
     let steps = store.purge_slots(&slots, 60).unwrap();
     assert_eq!(steps.len(), 2, "the step ends before the third slot");
@@ -351,20 +357,20 @@ fn a_step_goes_from_slot_to_slot_until_it_has_looked_at_enough(disk: &Disk) {
     assert_eq!((rest.len(), keys_on_disk(&store)), (2, 0));
 }
 
-fn a_crash_brings_back_a_whole_key_or_nothing(disk: &Disk) {
+fn a_crash_restores_all_purged_rows_of_a_key_or_none(disk: &Disk) {
     #[allow(irrefutable_let_patterns, reason = "there may be one engine only")]
     let Disk::Memory(memory) = disk else { return };
     let store = disk.open();
     for key in [b"a", b"b"] {
         commit(&store, &[set(key, ms(1), b"v"), delete(key, ms(2))]);
     }
-    raise(&store, &[b"a", b"b"], horizon(5, 5, 5));
+    raise(&store, &[b"a", b"b"], watermark(5, 5, 5));
     purge(&store, b"a");
     purge(&store, b"b");
     drop(store);
     memory.crash(1);
     let store = disk.open();
-    assert_eq!(store.purge_horizon(slot(b"a")), horizon(5, 5, 5), "GC watermarks are synced");
+    assert_eq!(store.gc_watermark(slot(b"a")), watermark(5, 5, 5), "GC watermarks are synced");
     assert_eq!(keys_on_disk(&store), 1);
     // If only the tombstone had been removed, the value would be resurrected.
     store.compact().unwrap();
@@ -400,7 +406,7 @@ proptest! {
     /// Replicas with the same rows up to the GC watermark stay equal, regardless of when each purges and of
     /// later writes.
     #[test]
-    fn who_purges_when_makes_no_difference(
+    fn replicas_agree_regardless_of_when_each_purges(
         rows in prop::collection::vec(any_row(), 1..25),
         limit in 1..12u64,
         order in any::<bool>(),
@@ -422,7 +428,7 @@ proptest! {
         // No new increment is based on a register that is dead at the GC watermark.
         let dead: Vec<Version> = keys.iter().filter_map(|key| {
             let of_key = old.iter().filter(|row| row.key.key == *key);
-            let record = of_key.fold(Record::ABSENT, |all, row| all.merge(&Record::of_row(row)));
+            let record = of_key.fold(Record::ABSENT, |all, row| all.merge(&Record::from_row(row)));
             record.is_dead_at(at(limit)).then(|| record.base())
         }).collect();
         let new: Vec<_> = new.into_iter().filter(|row| match row.body {
@@ -434,7 +440,7 @@ proptest! {
             if index == 2 && order {
                 commit(store, &new);
             }
-            raise(store, &keys, horizon(limit, limit, if index > 0 { limit } else { 0 }));
+            raise(store, &keys, watermark(limit, limit, if index > 0 { limit } else { 0 }));
             store.purge(slot(b"t"), None, 100).unwrap();
             commit(store, &new);
             if index == 1 {
@@ -449,7 +455,7 @@ proptest! {
                 prop_assert_eq!(record.view(UnixMillis(99)), records[0].view(UnixMillis(99)));
             }
         }
-        prop_assert_eq!(sum(&stores[0]), sum(&stores[1]));
-        prop_assert_eq!(sum(&stores[0]), sum(&stores[2]));
+        prop_assert_eq!(digest(&stores[0]), digest(&stores[1]));
+        prop_assert_eq!(digest(&stores[0]), digest(&stores[2]));
     }
 }

@@ -56,29 +56,29 @@ fn read(shared: &Shared, seed: u64) {
     let mut seen = vec![0; KEYS];
     while shared.writers_left.load(Ordering::SeqCst) > 0 {
         let key = random.below(KEYS);
-        let floor = shared.acknowledged[key].load(Ordering::SeqCst).max(seen[key]);
-        let placed = KeyRef::new(0, &shared.names[key]);
-        let record = match shared.store.try_read(placed).unwrap() {
+        let lower_bound = shared.acknowledged[key].load(Ordering::SeqCst).max(seen[key]);
+        let key_ref = KeyRef::new(0, &shared.names[key]);
+        let record = match shared.store.try_read(key_ref).unwrap() {
             Some(record) => record,
-            None => shared.store.read(placed).unwrap(),
+            None => shared.store.read(key_ref).unwrap(),
         };
         let found = record.base().hlc.0;
-        assert!(found >= floor, "key {key}: read {found} after {floor}");
+        assert!(found >= lower_bound, "key {key}: read {found} after {lower_bound}");
         seen[key] = found;
     }
 }
 
 fn scan(shared: &Shared) {
     while shared.writers_left.load(Ordering::SeqCst) > 0 {
-        let floors: Vec<u64> = shared.acknowledged.iter().map(|a| a.load(Ordering::SeqCst)).collect();
+        let lower_bounds: Vec<u64> = shared.acknowledged.iter().map(|a| a.load(Ordering::SeqCst)).collect();
         let (mut next, mut found) = (Some(0), std::collections::HashMap::new());
         while let Some(from) = next {
             let page = shared.store.scan(Some(0), from, PREFIX_END, 50, 1 << 20, true).unwrap();
             found.extend(page.entries.into_iter().map(|(_, key, record)| (key, record.base().hlc.0)));
             next = page.next;
         }
-        for (name, floor) in shared.names.iter().zip(floors) {
-            assert!(found.get(name).copied().unwrap_or(0) >= floor);
+        for (name, lower_bound) in shared.names.iter().zip(lower_bounds) {
+            assert!(found.get(name).copied().unwrap_or(0) >= lower_bound);
         }
     }
 }
@@ -106,19 +106,19 @@ fn stress(disk: &Disk, row_cache_bytes: usize) {
 }
 
 #[test]
-fn nothing_acknowledged_is_missed_with_a_roomy_cache() {
+fn reads_see_every_acknowledged_write_with_a_large_cache() {
     stress(&Disk::memory(), 8 << 20);
 }
 
 #[test]
-fn nothing_acknowledged_is_missed_while_entries_are_evicted() {
+fn reads_see_every_acknowledged_write_during_evictions() {
     // About three cache entries per stripe.
     stress(&Disk::memory(), 256 * 1_000);
 }
 
 #[cfg(feature = "rocksdb")]
 #[test]
-fn nothing_acknowledged_is_missed_on_rocksdb() {
+fn reads_see_every_acknowledged_write_on_rocksdb() {
     stress(&Disk::rocks(), 8 << 20);
     stress(&Disk::rocks(), 256 * 1_000);
     stress(&Disk::rocks(), 0);

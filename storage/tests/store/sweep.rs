@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::common::{
-    self, Disk, commit, contract, count, delete, expiring, in_db, live, read, set, state, version,
+    self, Disk, commit, contract, counter, delete, expiring, in_db, live_keys, read, set, state, version,
 };
 use gyre_storage::tree::PrefixRange;
 use gyre_storage::{
-    Body, Cell, KeyRef, Kind, Patch, Place, Record, Row, Store, SweepPass, SweepStep, UnixMillis, Version,
-    View,
+    Body, Cell, ElementId, ElementKind, KeyRef, Patch, Record, Row, Store, SweepPass, SweepStep, UnixMillis,
+    ValueView, Version,
 };
 
 const NOW: UnixMillis = UnixMillis(1_000);
@@ -16,18 +16,18 @@ const LONG: &[u8] = &[b'x'; 100];
 
 contract! {
     expired_rows_become_tombstones_of_their_version,
-    a_pass_goes_on_where_it_stopped,
-    a_superseded_row_only_loses_its_entry,
-    what_is_delivered_once_more_is_swept_once_more,
-    counters_on_a_swept_register_stay_void,
-    siblings_lose_their_values_one_by_one_and_nothing_else,
+    a_pass_resumes_where_it_stopped,
+    sweeping_a_superseded_row_only_deletes_its_index_entry,
+    a_redelivered_row_is_swept_again,
+    counters_on_a_swept_register_stay_invisible,
+    siblings_are_swept_individually_and_keep_their_metadata,
     siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte,
-    a_forgotten_sibling_row_leaves_no_entry,
-    replicas_agree_byte_for_byte_without_talking,
+    deleting_a_fallback_sibling_row_removes_its_index_entry,
+    replicas_that_sweep_independently_agree_byte_for_byte,
     nothing_is_lost_while_keys_are_written_and_swept,
-    a_swept_row_is_forgotten_like_any_other,
+    a_swept_fallback_row_can_be_deleted,
     a_poisoned_store_sweeps_nothing,
-    a_collection_that_has_expired_is_named_until_it_is_deleted,
+    an_expired_collection_is_reported_until_it_is_deleted,
 }
 
 fn sweep(store: &Store) -> SweepStep {
@@ -35,7 +35,7 @@ fn sweep(store: &Store) -> SweepStep {
 }
 
 fn swept(hlc: u64, at: u64) -> Record {
-    Record::of_register(version(hlc, 1), Some(UnixMillis(at)), None)
+    Record::from_register(version(hlc, 1), Some(UnixMillis(at)), None)
 }
 
 fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
@@ -44,20 +44,24 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
     commit(&store, &[expiring(b"c", 7, b"later", 1_001), set(b"d", 8, b"never")]);
     commit(&store, &[in_db(3, expiring(b"a", 9, b"elsewhere", 10))]);
     let digests: Vec<u64> = state(&store).iter().map(|(_, _, record)| record.digest()).collect();
-    let sums = store.tree_sums(&[PrefixRange::ALL]).unwrap();
+    let sums = store.range_digests(&[PrefixRange::ALL]).unwrap();
     let step = sweep(&store);
     assert_eq!((step.due, step.swept, step.busy, step.next), (3, 3, 0, None));
     assert_eq!((step.bytes_freed, step.oldest), (4 + 5 + 9, Some(UnixMillis(10))));
     let check = |store: &Store| {
         assert_eq!(read(store, b"a"), swept(5, 999));
         assert_eq!(read(store, b"b"), swept(6, 1_000));
-        assert_eq!(read(store, b"c").view(NOW), Some(View::Bytes(b"later")));
-        assert_eq!(read(store, b"d").view(NOW), Some(View::Bytes(b"never")));
+        assert_eq!(read(store, b"c").view(NOW), Some(ValueView::Bytes(b"later")));
+        assert_eq!(read(store, b"d").view(NOW), Some(ValueView::Bytes(b"never")));
         assert_eq!(store.read(KeyRef::new(3, b"a")).unwrap(), swept(9, 10));
-        assert_eq!(live(store, 0, NOW), 2);
+        assert_eq!(live_keys(store, 0, NOW), 2);
         let after: Vec<u64> = state(store).iter().map(|(_, _, record)| record.digest()).collect();
         assert_eq!(after, digests, "sweeping changes no record digest");
-        assert_eq!(store.tree_sums(&[PrefixRange::ALL]).unwrap(), sums, "sweeping changes no Merkle digest");
+        assert_eq!(
+            store.range_digests(&[PrefixRange::ALL]).unwrap(),
+            sums,
+            "sweeping changes no Merkle digest"
+        );
     };
     check(&store);
     assert_eq!(sweep(&store), SweepStep::default(), "no due entries remain");
@@ -70,18 +74,18 @@ fn expired_rows_become_tombstones_of_their_version(disk: &Disk) {
 }
 
 /// A store must not sweep an expired collection by itself: another replica may have extended its expiry.
-fn a_collection_that_has_expired_is_named_until_it_is_deleted(disk: &Disk) {
+fn an_expired_collection_is_reported_until_it_is_deleted(disk: &Disk) {
     let store = disk.open();
-    let change = |key: &'static [u8], hlc: u64, at: Option<u64>| {
+    let write_collection = |key: &'static [u8], hlc: u64, at: Option<u64>| {
         let mut patch = Patch::default();
-        patch.put(Place { kind: Kind::Set, at: 7 }, b"member", b"");
+        patch.put(ElementId { kind: ElementKind::Set, raw: 7 }, b"member", b"");
         patch.expire(at.map(UnixMillis));
         commit(&store, &[Row { cell: Cell::Patch, ..set(key, hlc, &patch.into_bytes()) }]);
     };
-    change(b"over", 5, Some(1_000));
-    change(b"stays", 6, Some(1_001));
-    change(b"prolonged", 7, Some(900));
-    change(b"prolonged", 8, None);
+    write_collection(b"over", 5, Some(1_000));
+    write_collection(b"stays", 6, Some(1_001));
+    write_collection(b"prolonged", 7, Some(900));
+    write_collection(b"prolonged", 8, None);
     for _ in 0..2 {
         let step = sweep(&store);
         assert_eq!((step.expired, step.swept), (vec![(0, b"over".to_vec())], 0));
@@ -90,11 +94,11 @@ fn a_collection_that_has_expired_is_named_until_it_is_deleted(disk: &Disk) {
     commit(&store, &[delete(b"over", 9)]);
     assert_eq!(sweep(&store).expired, []);
     assert_eq!(sweep(&store), SweepStep::default(), "no due entries remain");
-    let is_there = |key| read(&store, key).view(UnixMillis(1_000)).is_some();
-    assert!(is_there(b"stays") && is_there(b"prolonged"));
+    let exists = |key| read(&store, key).view(UnixMillis(1_000)).is_some();
+    assert!(exists(b"stays") && exists(b"prolonged"));
 }
 
-fn a_pass_goes_on_where_it_stopped(disk: &Disk) {
+fn a_pass_resumes_where_it_stopped(disk: &Disk) {
     let store = disk.open();
     for number in 0..25u64 {
         commit(&store, &[expiring(format!("k{number}").as_bytes(), number + 1, b"v", 100 + number / 4)]);
@@ -116,7 +120,7 @@ fn a_pass_goes_on_where_it_stopped(disk: &Disk) {
     assert_eq!((step.due, step.swept), (3, 1), "only the newest of the late rows is swept");
 }
 
-fn a_superseded_row_only_loses_its_entry(disk: &Disk) {
+fn sweeping_a_superseded_row_only_deletes_its_index_entry(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"set", 5, b"old", 900), expiring(b"deleted", 5, b"old", 900)]);
     commit(&store, &[expiring(b"prolonged", 5, b"old", 900)]);
@@ -136,7 +140,7 @@ fn a_superseded_row_only_loses_its_entry(disk: &Disk) {
     assert_eq!(read(&store, b"prolonged").expiry(NOW), Some(UnixMillis(5_000)));
 }
 
-fn what_is_delivered_once_more_is_swept_once_more(disk: &Disk) {
+fn a_redelivered_row_is_swept_again(disk: &Disk) {
     let store = disk.open();
     let row = expiring(b"k", 5, b"value", 900);
     commit(&store, &[row]);
@@ -159,18 +163,18 @@ fn what_is_delivered_once_more_is_swept_once_more(disk: &Disk) {
     assert!(store.expired(UnixMillis(u64::MAX), 10).unwrap().is_empty());
 }
 
-fn counters_on_a_swept_register_stay_void(disk: &Disk) {
+fn counters_on_a_swept_register_stay_invisible(disk: &Disk) {
     let store = disk.open();
-    commit(&store, &[expiring(b"n", 5, b"10", 900), count(b"n", 1, 6, version(5, 1), 3)]);
-    assert_eq!(read(&store, b"n").view(UnixMillis(899)), Some(View::Integer(13)));
+    commit(&store, &[expiring(b"n", 5, b"10", 900), counter(b"n", 1, 6, version(5, 1), 3)]);
+    assert_eq!(read(&store, b"n").view(UnixMillis(899)), Some(ValueView::Integer(13)));
     assert_eq!(sweep(&store).swept, 1);
     for now in [0, 899, 900] {
         assert_eq!(read(&store, b"n").view(UnixMillis(now)), None);
     }
-    commit(&store, &[count(b"n", 2, 7, version(5, 1), 4)]);
+    commit(&store, &[counter(b"n", 2, 7, version(5, 1), 4)]);
     assert_eq!(read(&store, b"n").view(NOW), None);
     commit(&store, &[set(b"n", 8, b"1")]);
-    assert_eq!(read(&store, b"n").view(NOW), Some(View::Bytes(b"1")));
+    assert_eq!(read(&store, b"n").view(NOW), Some(ValueView::Bytes(b"1")));
 }
 
 /// The row of `actor`'s sibling cell of key k, with a 100-byte value for each (event, expiry).
@@ -180,29 +184,32 @@ fn siblings(actor: u64, hlc: u64, values: &[(u64, Option<u64>)]) -> Row<'static>
 }
 
 /// The event of each sibling in the record, and whether it was swept.
-fn held(record: &Record) -> Vec<(u64, bool)> {
+fn sweep_states(record: &Record) -> Vec<(u64, bool)> {
     let set = record.sibling_state().set;
     set.siblings().iter().map(|sibling| (sibling.dot.event, sibling.is_swept)).collect()
 }
 
-fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
+fn siblings_are_swept_individually_and_keep_their_metadata(disk: &Disk) {
     let store = disk.open();
     let row = siblings(7, 9, &[(1, Some(900)), (2, Some(1_500)), (3, None), (4, Some(800))]);
     commit(&store, &[row]);
     let before = read(&store, b"k");
-    let (digest, sums) = (before.digest(), store.tree_sums(&[PrefixRange::ALL]).unwrap());
-    let shown = before.siblings(NOW);
-    assert_eq!(shown.iter().map(|sibling| sibling.dot.event).collect::<Vec<_>>(), [3, 2]);
+    let (digest, sums) = (before.digest(), store.range_digests(&[PrefixRange::ALL]).unwrap());
+    let visible = before.siblings(NOW);
+    assert_eq!(visible.iter().map(|sibling| sibling.dot.event).collect::<Vec<_>>(), [3, 2]);
     let step = sweep(&store);
     assert_eq!((step.due, step.swept, step.bytes_freed, step.oldest), (1, 1, 200, Some(UnixMillis(800))));
     let check = |store: &Store, expected: &[(u64, bool)]| {
         let record = read(store, b"k");
-        assert_eq!(held(&record), expected);
-        assert_eq!(record.siblings(NOW), shown, "the visible siblings are unchanged");
+        assert_eq!(sweep_states(&record), expected);
+        assert_eq!(record.siblings(NOW), visible, "the visible siblings are unchanged");
         // A reader whose clock is far behind must not see a swept sibling as an empty value.
         let swept = expected.iter().filter(|(_, is_swept)| *is_swept).count();
         assert_eq!(record.siblings(UnixMillis(0)).len(), expected.len() - swept);
-        assert_eq!((record.digest(), store.tree_sums(&[PrefixRange::ALL]).unwrap()), (digest, sums.clone()));
+        assert_eq!(
+            (record.digest(), store.range_digests(&[PrefixRange::ALL]).unwrap()),
+            (digest, sums.clone())
+        );
     };
     let after = [(1, true), (2, false), (3, false), (4, true)];
     check(&store, &after);
@@ -212,7 +219,7 @@ fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
             check(&store, &after);
         }
         commit(&store, &[row]);
-        assert_eq!(held(&read(&store, b"k")).len(), 4);
+        assert_eq!(sweep_states(&read(&store, b"k")).len(), 4);
         assert_eq!(sweep(&store).swept, 1, "a redelivered row is swept again");
         check(&store, &after);
     }
@@ -220,7 +227,7 @@ fn siblings_lose_their_values_one_by_one_and_nothing_else(disk: &Disk) {
     check(&store, &after);
     let step = store.sweep(SweepPass::default(), UnixMillis(2_000), 10).unwrap();
     assert_eq!((step.due, step.swept, step.bytes_freed), (1, 1, 100));
-    assert_eq!(held(&read(&store, b"k")), [(1, true), (2, true), (3, false), (4, true)]);
+    assert_eq!(sweep_states(&read(&store, b"k")), [(1, true), (2, true), (3, false), (4, true)]);
     assert!(store.expired(UnixMillis(u64::MAX), 10).unwrap().is_empty());
 }
 
@@ -248,16 +255,16 @@ fn siblings_of_all_actors_are_swept_and_replicas_agree_byte_for_byte(disk: &Disk
     assert_eq!(read(&one, b"k").view(UnixMillis(0)), None);
 }
 
-fn a_forgotten_sibling_row_leaves_no_entry(disk: &Disk) {
+fn deleting_a_fallback_sibling_row_removes_its_index_entry(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[siblings(7, 5, &[(1, Some(900)), (2, Some(5_000))])]);
     sweep(&store);
     let record = read(&store, b"k");
-    assert!(store.forget(KeyRef::new(0, b"k"), &record).unwrap());
+    assert!(store.delete_fallback_rows(KeyRef::new(0, b"k"), &record).unwrap());
     assert!(store.expired(UnixMillis(u64::MAX), 10).unwrap().is_empty() && state(&store).is_empty());
 }
 
-fn replicas_agree_byte_for_byte_without_talking(disk: &Disk) {
+fn replicas_that_sweep_independently_agree_byte_for_byte(disk: &Disk) {
     let [one, other] = [disk.open(), Disk::memory().open()];
     let rows = [expiring(b"a", 5, b"x", 100), expiring(b"b", 6, b"y", 200), set(b"a", 4, b"z")];
     commit(&one, &rows);
@@ -274,7 +281,7 @@ fn replicas_agree_byte_for_byte_without_talking(disk: &Disk) {
 fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     const KEYS: u64 = 40;
     let store = disk.open();
-    let (clock, is_over) = (AtomicU64::new(1), AtomicBool::new(false));
+    let (clock, is_done) = (AtomicU64::new(1), AtomicBool::new(false));
     let newest: Vec<AtomicU64> = (0..KEYS).map(|_| AtomicU64::new(0)).collect();
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..2u64)
@@ -298,12 +305,12 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
             })
             .collect();
         let sweeper = scope.spawn(|| {
-            while !is_over.load(Ordering::SeqCst) {
+            while !is_done.load(Ordering::SeqCst) {
                 store.sweep(SweepPass::default(), NOW, 16).unwrap();
             }
         });
         writers.into_iter().for_each(|writer| writer.join().unwrap());
-        is_over.store(true, Ordering::SeqCst);
+        is_done.store(true, Ordering::SeqCst);
         sweeper.join().unwrap();
     });
     while !store.expired(NOW, 1).unwrap().is_empty() {
@@ -311,7 +318,7 @@ fn nothing_is_lost_while_keys_are_written_and_swept(disk: &Disk) {
     }
     let expected = |at: u64| {
         let hlc = newest[at as usize].load(Ordering::SeqCst);
-        let row = Record::of_row(&row_of(&at.to_be_bytes(), hlc));
+        let row = Record::from_row(&row_of(&at.to_be_bytes(), hlc));
         if row.view(NOW).is_some() { row } else { swept(hlc, 500) }
     };
     let state = state(&store);
@@ -328,12 +335,12 @@ fn row_of(key: &[u8], hlc: u64) -> Row<'_> {
     expiring(key, hlc, b"some value", if hlc.is_multiple_of(2) { 500 } else { 5_000 })
 }
 
-fn a_swept_row_is_forgotten_like_any_other(disk: &Disk) {
+fn a_swept_fallback_row_can_be_deleted(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"k", 5, b"v", 900), expiring(b"k", 4, b"u", 800)]);
     sweep(&store);
     let record = read(&store, b"k");
-    assert!(store.forget(KeyRef::new(0, b"k"), &record).unwrap());
+    assert!(store.delete_fallback_rows(KeyRef::new(0, b"k"), &record).unwrap());
     assert!(read(&store, b"k").is_absent() && state(&store).is_empty());
     assert!(record.newest_version() > Version::ZERO);
 }
@@ -347,14 +354,14 @@ fn a_poisoned_store_sweeps_nothing(disk: &Disk) {
     store.sweep(SweepPass::default(), NOW, 10).unwrap_err();
     memory.fail_writes(false);
     assert_eq!(store.sweep(SweepPass::default(), NOW, 10).unwrap_err(), store.poisoned().unwrap());
-    assert_eq!(read(&store, b"k").view(UnixMillis(0)), Some(View::Bytes(b"v")));
+    assert_eq!(read(&store, b"k").view(UnixMillis(0)), Some(ValueView::Bytes(b"v")));
     assert_eq!(disk.open().sweep(SweepPass::default(), NOW, 10).unwrap().swept, 1);
 }
 
 /// On a real disk, compaction reclaims the space of expired values and of their index entries.
 #[cfg(feature = "rocksdb")]
 #[test]
-fn space_comes_back_after_compaction() {
+fn compaction_reclaims_the_space_of_swept_values() {
     let disk = Disk::rocks();
     let store = disk.open_with(|options| options.memtable_bytes = 1 << 20).unwrap();
     let value: Vec<u8> =

@@ -2,21 +2,21 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::common::{Disk, commit, contract, count, delete, expiring, in_db, recomputed, set, version};
-use gyre_storage::tree::{KeyState, PrefixRange, RangeSum};
+use crate::common::{Disk, commit, contract, counter, delete, expiring, in_db, recomputed, set, version};
+use gyre_storage::tree::{KeyState, PrefixRange, RangeDigest};
 use gyre_storage::{Body, Cell, KeyRef, PREFIX_END, Record, Row, Store, UnixMillis, Version};
 use proptest::prelude::*;
 
 contract!(
-    sums_follow_every_kind_of_write,
-    sums_of_parts_add_up_to_the_whole,
+    digests_reflect_every_kind_of_write,
+    digests_of_subranges_add_up_to_the_whole,
     replicas_that_got_rows_in_any_order_agree,
-    void_counters_and_flushed_rows_do_not_count,
-    horizon_is_counted_also_after_reopening,
-    forgotten_rows_are_counted_no_more,
-    deep_slots_are_cut_and_merged_again,
-    single_rows_of_deep_slots_are_followed,
-    refresh_goes_on_where_it_left_off,
+    superseded_counters_and_flushed_rows_do_not_affect_digests,
+    digests_reflect_a_flush_after_reopening,
+    digests_exclude_deleted_fallback_rows,
+    leaves_split_and_merge_with_the_number_of_keys,
+    one_write_to_a_large_slot_rehashes_one_segment,
+    a_refresh_resumes_where_it_stopped,
     states_and_records_of_a_range_come_in_pages,
     trees_survive_reopening_without_hashing,
 );
@@ -35,7 +35,7 @@ fn ranges() -> Vec<PrefixRange> {
 
 fn check(store: &Store) {
     let (own, expected) =
-        (store.tree_sums(&ranges()).unwrap(), recomputed(store).tree_sums(&ranges()).unwrap());
+        (store.range_digests(&ranges()).unwrap(), recomputed(store).range_digests(&ranges()).unwrap());
     for ((range, own), expected) in ranges().iter().zip(own).zip(expected) {
         assert_eq!(own, expected, "{range:?}");
     }
@@ -43,24 +43,24 @@ fn check(store: &Store) {
     assert_eq!((stats.dirty_segments, stats.stale_slots), (0, 0));
 }
 
-fn total(store: &Store) -> RangeSum {
-    store.tree_sums(&[PrefixRange::ALL]).unwrap()[0]
+fn total(store: &Store) -> RangeDigest {
+    store.range_digests(&[PrefixRange::ALL]).unwrap()[0]
 }
 
 fn read(store: &Store, key: KeyRef<'_>) -> Record {
     store.read(key).unwrap()
 }
 
-fn sums_follow_every_kind_of_write(disk: &Disk) {
+fn digests_reflect_every_kind_of_write(disk: &Disk) {
     let store = disk.open();
-    assert_eq!(total(&store), RangeSum::default());
+    assert_eq!(total(&store), RangeDigest::default());
     let steps: &[&[Row<'_>]] = &[
         &[set(b"a", 1, b"1"), set(b"b", 2, b"2")],
         &[set(b"a", 3, b"3"), set(b"a", 2, b"late")],
         &[delete(b"b", 4)],
-        &[count(b"n", 7, 5, version(0, 0), 3)],
-        &[count(b"n", 7, 6, version(0, 0), 4), count(b"n", 8, 6, version(0, 0), 1)],
-        &[set(b"n", 7, b"10"), count(b"n", 7, 8, version(7, 1), 1)],
+        &[counter(b"n", 7, 5, version(0, 0), 3)],
+        &[counter(b"n", 7, 6, version(0, 0), 4), counter(b"n", 8, 6, version(0, 0), 1)],
+        &[set(b"n", 7, b"10"), counter(b"n", 7, 8, version(7, 1), 1)],
         &[expiring(b"e", 9, b"soon", 1_000)],
         &[expiring(b"e", 10, b"later", 2_000), in_db(3, set(b"a", 11, b"elsewhere"))],
     ];
@@ -77,7 +77,7 @@ fn sums_follow_every_kind_of_write(disk: &Disk) {
     assert_eq!(seen.last(), Some(&total(&store)), "a superseded row changes nothing");
 }
 
-fn sums_of_parts_add_up_to_the_whole(disk: &Disk) {
+fn digests_of_subranges_add_up_to_the_whole(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> =
         (0..2_000).map(|n| format!("{}{n}", if n % 2 == 0 { "{t}" } else { "" })).collect();
@@ -91,12 +91,12 @@ fn sums_of_parts_add_up_to_the_whole(disk: &Disk) {
             .step_by(width)
             .map(|from| PrefixRange { from, end: (from + width as u64).min(whole.end) })
             .collect();
-        let sums = store.tree_sums(&parts).unwrap();
-        assert_eq!(sums.into_iter().sum::<RangeSum>(), store.tree_sums(&[whole]).unwrap()[0]);
+        let digests = store.range_digests(&parts).unwrap();
+        assert_eq!(digests.into_iter().sum::<RangeDigest>(), store.range_digests(&[whole]).unwrap()[0]);
     }
-    assert!(store.tree_sums(&[slot]).unwrap()[0].keys >= 1_000);
+    assert!(store.range_digests(&[slot]).unwrap()[0].keys >= 1_000);
     let nothing = [PrefixRange { from: 9, end: 9 }, PrefixRange { from: PREFIX_END, end: PREFIX_END + 9 }];
-    assert_eq!(store.tree_sums(&nothing).unwrap(), [RangeSum::default(); 2]);
+    assert_eq!(store.range_digests(&nothing).unwrap(), [RangeDigest::default(); 2]);
     check(&store);
 }
 
@@ -106,10 +106,10 @@ fn replicas_that_got_rows_in_any_order_agree(disk: &Disk) {
         set(b"a", 2, b"2"),
         delete(b"b", 4),
         set(b"b", 3, b"3"),
-        count(b"c", 1, 5, version(0, 0), 1),
+        counter(b"c", 1, 5, version(0, 0), 1),
         set(b"c", 6, b"0"),
-        count(b"c", 1, 7, version(6, 1), 1),
-        count(b"c", 2, 8, version(6, 1), 1),
+        counter(b"c", 1, 7, version(6, 1), 1),
+        counter(b"c", 2, 8, version(6, 1), 1),
         expiring(b"d", 9, b"v", 70),
     ];
     let store = disk.open();
@@ -120,22 +120,22 @@ fn replicas_that_got_rows_in_any_order_agree(disk: &Disk) {
             commit(&other, &[rows[(start + step * 5) % rows.len()]]);
             total(&other);
         }
-        assert_eq!(other.tree_sums(&ranges()).unwrap(), store.tree_sums(&ranges()).unwrap());
+        assert_eq!(other.range_digests(&ranges()).unwrap(), store.range_digests(&ranges()).unwrap());
     }
 }
 
-fn void_counters_and_flushed_rows_do_not_count(disk: &Disk) {
+fn superseded_counters_and_flushed_rows_do_not_affect_digests(disk: &Disk) {
     let (store, other) = (disk.open(), Store::in_memory());
     for replica in [&store, &other] {
         commit(replica, &[set(b"n", 9, b"1"), set(b"flushed", 5, b"1"), set(b"kept", 25, b"1")]);
     }
     let before = total(&other);
-    commit(&store, &[count(b"n", 3, 8, version(4, 1), 7)]);
+    commit(&store, &[counter(b"n", 3, 8, version(4, 1), 7)]);
     assert_eq!(total(&store), before, "a cell on an older base is superseded");
     // A counter cell written after the flush, with a base from before it.
-    commit(&store, &[count(b"alone", 3, 21, version(4, 1), 7)]);
+    commit(&store, &[counter(b"alone", 3, 21, version(4, 1), 7)]);
     for replica in [&store, &other] {
-        replica.set_horizons(&[version(20, 1)]).unwrap();
+        replica.set_flush_versions(&[version(20, 1)]).unwrap();
     }
     assert_eq!(total(&store), total(&other));
     assert_eq!(total(&store).keys, 1);
@@ -145,11 +145,11 @@ fn void_counters_and_flushed_rows_do_not_count(disk: &Disk) {
     assert_eq!(total(&store), total(&other));
 }
 
-fn horizon_is_counted_also_after_reopening(disk: &Disk) {
+fn digests_reflect_a_flush_after_reopening(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"1"), in_db(1, set(b"a", 5, b"1")), set(b"b", 25, b"1")]);
     assert_eq!(total(&store).keys, 3);
-    store.set_horizons(&[version(20, 1)]).unwrap();
+    store.set_flush_versions(&[version(20, 1)]).unwrap();
     assert!(store.tree_stats().dirty_segments > 0);
     drop(store);
     let store = disk.open();
@@ -157,19 +157,19 @@ fn horizon_is_counted_also_after_reopening(disk: &Disk) {
     check(&store);
 }
 
-fn forgotten_rows_are_counted_no_more(disk: &Disk) {
+fn digests_exclude_deleted_fallback_rows(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"a", 5, b"1"), set(b"b", 6, b"1"), set(b"a", 4, b"0")]);
     let both = total(&store);
     let key = KeyRef::new(0, b"a");
-    assert!(store.forget(key, &read(&store, key)).unwrap());
+    assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
     assert_eq!(total(&store).keys, both.keys - 1);
     check(&store);
     commit(&store, &[set(b"a", 5, b"1")]);
     assert_eq!(total(&store), both);
 }
 
-fn deep_slots_are_cut_and_merged_again(disk: &Disk) {
+fn leaves_split_and_merge_with_the_number_of_keys(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..6_000).map(|n| format!("{{t}}{n}")).collect();
     let mut leaves = Vec::new();
@@ -183,7 +183,7 @@ fn deep_slots_are_cut_and_merged_again(disk: &Disk) {
     for (number, key) in keys.iter().enumerate() {
         let key = KeyRef::new(0, key.as_bytes());
         if number % 64 != 0 {
-            assert!(store.forget(key, &read(&store, key)).unwrap());
+            assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
         }
         if number % 1_000 == 999 {
             check(&store);
@@ -194,7 +194,7 @@ fn deep_slots_are_cut_and_merged_again(disk: &Disk) {
     assert!(store.tree_stats().leaves <= 4, "{:?}", store.tree_stats());
 }
 
-fn single_rows_of_deep_slots_are_followed(disk: &Disk) {
+fn one_write_to_a_large_slot_rehashes_one_segment(disk: &Disk) {
     for keys in [150, 1_500, 3_000] {
         let store = disk.open();
         let names: Vec<String> = (0..keys).map(|n| format!("{{t}}{n}")).collect();
@@ -208,9 +208,9 @@ fn single_rows_of_deep_slots_are_followed(disk: &Disk) {
                 0 => commit(&store, &[set(name, 10_000 * keys + change, b"w")]),
                 1 => {
                     let key = KeyRef::new(0, name);
-                    assert!(store.forget(key, &read(&store, key)).unwrap());
+                    assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
                 }
-                _ => commit(&store, &[count(name, 9, 10_000 * keys + change, version(5, 1), 1)]),
+                _ => commit(&store, &[counter(name, 9, 10_000 * keys + change, version(5, 1), 1)]),
             }
             check(&store);
             assert_eq!(store.tree_stats().segments_hashed, hashed + 1);
@@ -218,7 +218,7 @@ fn single_rows_of_deep_slots_are_followed(disk: &Disk) {
     }
 }
 
-fn refresh_goes_on_where_it_left_off(disk: &Disk) {
+fn a_refresh_resumes_where_it_stopped(disk: &Disk) {
     let store = disk.open();
     let keys: Vec<String> = (0..500).map(|n| n.to_string()).collect();
     let rows: Vec<Row<'_>> = keys.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
@@ -243,7 +243,7 @@ fn states_and_records_of_a_range_come_in_pages(disk: &Disk) {
         let row = if number % 3 == 0 { delete(key, hlc) } else { set(key, hlc, b"value") };
         commit(&store, &[row, in_db(2, set(key, 5, b"other"))]);
     }
-    store.set_horizons(&[Version::ZERO, Version::ZERO, version(7, 1)]).unwrap();
+    store.set_flush_versions(&[Version::ZERO, Version::ZERO, version(7, 1)]).unwrap();
     let (mut states, mut from, mut pages): (Vec<KeyState>, _, _) = (Vec::new(), Some(0), 0);
     while let Some(at) = from {
         let page = store.key_states(PrefixRange { from: at, end: PREFIX_END }, 50).unwrap();
@@ -280,15 +280,15 @@ fn trees_survive_reopening_without_hashing(disk: &Disk) {
     let keys: Vec<String> = (0..3_000).map(|n| format!("{{{}}}{n}", n % 9)).collect();
     let rows: Vec<Row<'_>> = keys.iter().map(|key| set(key.as_bytes(), 5, b"v")).collect();
     commit(&store, &rows);
-    let sums = store.tree_sums(&ranges()).unwrap();
+    let digests = store.range_digests(&ranges()).unwrap();
     commit(&store, &[set(b"{1}dirty", 6, b"v")]);
     drop(store);
     let store = disk.open();
     let stats = store.tree_stats();
     assert_eq!((stats.dirty_segments, stats.stale_slots, stats.keys), (1, 0, 3_000));
     let key = KeyRef::new(0, b"{1}dirty");
-    assert!(store.forget(key, &read(&store, key)).unwrap());
-    assert_eq!(store.tree_sums(&ranges()).unwrap(), sums);
+    assert!(store.delete_fallback_rows(key, &read(&store, key)).unwrap());
+    assert_eq!(store.range_digests(&ranges()).unwrap(), digests);
     assert_eq!(store.tree_stats().segments_hashed, 1);
 }
 
@@ -297,10 +297,10 @@ fn trees_survive_reopening_without_hashing(disk: &Disk) {
 enum Event {
     Commit(Vec<Row<'static>>),
     /// A hinted write, and the deletion of the key's rows once the hint is gone.
-    HintAndForget(Row<'static>, bool),
-    Horizon(u8, u64),
+    HintAndDelete(Row<'static>, bool),
+    Flush(u8, u64),
     Refresh(usize),
-    Sums(PrefixRange),
+    Digests(PrefixRange),
     Compact,
     /// The process is killed. On an in-memory disk power fails too, and this many unsynced batches survive.
     Crash(usize),
@@ -343,44 +343,44 @@ fn any_range() -> impl Strategy<Value = PrefixRange> {
 fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         8 => prop::collection::vec(any_row(), 1..6).prop_map(Event::Commit),
-        2 => (any_row(), any::<bool>()).prop_map(|(row, forgets)| Event::HintAndForget(row, forgets)),
-        1 => (0..2u8, 0..12u64).prop_map(|(db, hlc)| Event::Horizon(db, hlc)),
+        2 => (any_row(), any::<bool>()).prop_map(|(row, deletes)| Event::HintAndDelete(row, deletes)),
+        1 => (0..2u8, 0..12u64).prop_map(|(db, hlc)| Event::Flush(db, hlc)),
         2 => (0..20usize).prop_map(Event::Refresh),
-        3 => any_range().prop_map(Event::Sums),
+        3 => any_range().prop_map(Event::Digests),
         1 => Just(Event::Compact),
         2 => (0..6usize).prop_map(Event::Crash),
         1 => Just(Event::Sync),
     ]
 }
 
-fn take(disk: &Disk, store: Store, event: &Event) -> Store {
+fn apply(disk: &Disk, store: Store, event: &Event) -> Store {
     match event {
         Event::Commit(rows) => commit(&store, rows),
-        Event::HintAndForget(row, forgets) => {
+        Event::HintAndDelete(row, deletes) => {
             let mut batch = store.batch();
             batch.push(row);
             store.hint(&mut batch, 7, row.key, row.version);
             store.commit(&mut batch).unwrap();
-            if *forgets {
+            if *deletes {
                 store.drop_hints(7, &store.hints_page(7, None, 100).unwrap()).unwrap();
-                store.forget(row.key, &read(&store, row.key)).unwrap();
+                store.delete_fallback_rows(row.key, &read(&store, row.key)).unwrap();
             }
         }
-        Event::Horizon(db, hlc) => {
-            let mut horizons = [Version::ZERO; 2];
-            horizons[usize::from(*db)] = version(*hlc, 0);
-            store.set_horizons(&horizons).unwrap();
+        Event::Flush(db, hlc) => {
+            let mut flush_versions = [Version::ZERO; 2];
+            flush_versions[usize::from(*db)] = version(*hlc, 0);
+            store.set_flush_versions(&flush_versions).unwrap();
         }
         Event::Refresh(segments) => _ = store.refresh_tree(*segments).unwrap(),
-        Event::Sums(range) => {
-            let sum = store.tree_sums(&[*range]).unwrap();
-            assert_eq!(sum, recomputed(&store).tree_sums(&[*range]).unwrap(), "{range:?}");
+        Event::Digests(range) => {
+            let digest = store.range_digests(&[*range]).unwrap();
+            assert_eq!(digest, recomputed(&store).range_digests(&[*range]).unwrap(), "{range:?}");
         }
         Event::Compact => store.compact().unwrap(),
         Event::Sync => store.sync().unwrap(),
-        Event::Crash(kept) => {
+        Event::Crash(surviving) => {
             drop(store);
-            disk.crash(*kept);
+            disk.crash(*surviving);
             return disk.open();
         }
     }
@@ -390,7 +390,7 @@ fn take(disk: &Disk, store: Store, event: &Event) -> Store {
 fn run(disk: &Disk, events: &[Event]) {
     let mut store = disk.open();
     for event in events {
-        store = take(disk, store, event);
+        store = apply(disk, store, event);
     }
     check(&store);
     drop(store);
@@ -413,21 +413,21 @@ proptest! {
     fn replicas_with_the_same_rows_have_equal_trees(
         (rows, shuffled) in prop::collection::vec(any_row(), 1..60)
             .prop_flat_map(|rows| (Just(rows.clone()), Just(rows).prop_shuffle())),
-        cuts in 1..9usize,
-        horizon in 0..12u64,
+        batch_rows in 1..9usize,
+        flush_version in 0..12u64,
     ) {
         let (one, other) = (Store::in_memory(), Store::in_memory());
-        for rows in rows.chunks(cuts) {
+        for rows in rows.chunks(batch_rows) {
             commit(&one, rows);
             total(&one);
         }
-        other.set_horizons(&[version(horizon, 0)]).unwrap();
+        other.set_flush_versions(&[version(flush_version, 0)]).unwrap();
         for rows in shuffled.chunks(3) {
             commit(&other, rows);
         }
-        one.set_horizons(&[version(horizon, 0)]).unwrap();
+        one.set_flush_versions(&[version(flush_version, 0)]).unwrap();
         other.compact().unwrap();
-        prop_assert_eq!(one.tree_sums(&ranges()).unwrap(), other.tree_sums(&ranges()).unwrap());
+        prop_assert_eq!(one.range_digests(&ranges()).unwrap(), other.range_digests(&ranges()).unwrap());
     }
 }
 
@@ -466,10 +466,10 @@ fn stress(disk: &Disk) {
                     store.commit(&mut batch).unwrap();
                     if below(20) == 0 {
                         let key = KeyRef::new(0, &names[below(900) as usize]);
-                        store.forget(key, &read(store, key)).unwrap();
+                        store.delete_fallback_rows(key, &read(store, key)).unwrap();
                     }
                     if below(400) == 0 {
-                        store.set_horizons(&[version(commit / 2, 0)]).unwrap();
+                        store.set_flush_versions(&[version(commit / 2, 0)]).unwrap();
                     }
                 }
                 left.fetch_sub(1, Ordering::SeqCst);
@@ -484,7 +484,7 @@ fn stress(disk: &Disk) {
             for slot in names.iter().cycle().map(|name| KeyRef::new(0, name).slot()) {
                 let range = PrefixRange::of_slot(slot);
                 let half = PrefixRange { end: range.from + (1 << 17), ..range };
-                store.tree_sums(&[range, half]).unwrap();
+                store.range_digests(&[range, half]).unwrap();
                 if left.load(Ordering::SeqCst) == 0 {
                     break;
                 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::graph::{Dependency, Graph};
 use super::session::{Failure, Outcome, Session, integer};
 use super::workload::{Anomaly, Operation, Violation, Workload};
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::support::Reply;
 
 const KEYS: usize = 6;
@@ -48,11 +48,11 @@ impl Workload for ListAppend {
         "append"
     }
 
-    fn generate(&self, dice: &mut Dice, id: i64) -> Transaction {
-        let steps = (0..dice.pick(&[2, 3, STEPS_MAX]))
-            .map(|step| (dice.index(KEYS), dice.pick(&[None, Some(id * STEPS_MAX + step)])))
+    fn generate(&self, rng: &mut Rng, id: i64) -> Transaction {
+        let steps = (0..rng.pick(&[2, 3, STEPS_MAX]))
+            .map(|step| (rng.index(KEYS), rng.pick(&[None, Some(id * STEPS_MAX + step)])))
             .collect();
-        Transaction { by_script: dice.pick(&[false, true]), steps }
+        Transaction { by_script: rng.pick(&[false, true]), steps }
     }
 
     fn final_read() -> Transaction {

@@ -2,7 +2,7 @@
 
 use super::session::{Outcome, Session, integer};
 use super::workload::{Anomaly, Operation, Violation, Workload};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 const ACCOUNTS: usize = 5;
 /// Uses GET and SET, because INCRBY would preserve the total even without isolation.
@@ -27,14 +27,14 @@ impl Workload for Bank {
         "bank"
     }
 
-    fn generate(&self, dice: &mut Dice, id: i64) -> Request {
-        if dice.below(4) == 0 {
+    fn generate(&self, rng: &mut Rng, id: i64) -> Request {
+        if rng.below(4) == 0 {
             return Request::ReadAll;
         }
-        let accounts = dice.shuffled((0..ACCOUNTS).collect());
+        let accounts = rng.shuffled((0..ACCOUNTS).collect());
         // Amounts are unique, so that two errors are unlikely to cancel out.
         Request::Transfer {
-            by_script: dice.pick(&[false, true]),
+            by_script: rng.pick(&[false, true]),
             from: accounts[0],
             to: accounts[1],
             amount: id + 1,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::session::{Failure, Outcome, Session, integer};
 use super::workload::{Anomaly, Operation, Violation, Workload};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 const SCRIPT: &str = "
     local value = (redis.call('GET', KEYS[1]) or 0) + 1
@@ -32,9 +32,9 @@ impl Workload for Counter {
         if self.with_scripts { "mixed-counter" } else { "counter" }
     }
 
-    fn generate(&self, dice: &mut Dice, _id: i64) -> Command {
+    fn generate(&self, rng: &mut Rng, _id: i64) -> Command {
         let other = if self.with_scripts { Command::Script } else { Command::Incr };
-        dice.pick(&[Command::Incr, Command::Incr, other, Command::Get])
+        rng.pick(&[Command::Incr, Command::Incr, other, Command::Get])
     }
 
     fn final_read() -> Command {

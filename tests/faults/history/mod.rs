@@ -17,9 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::dice::Dice;
 use crate::network::Network;
 use crate::processes::{FLAGS, addresses};
+use crate::rng::Rng;
 use crate::support::{Cluster, Node};
 use Fault::{Freeze, Kill, KillAll, Partition, Restart};
 use recorder::Recorder;
@@ -108,8 +108,8 @@ impl Scenario {
         };
         let (burst, stop, started) = (&AtomicBool::new(false), &AtomicBool::new(false), Instant::now());
         let recorder = Recorder { nodes: addresses(&cluster), level: self.level, seed, started, burst, stop };
-        let mut dice = Dice::new(seed);
-        let schedule: Vec<_> = (0..rounds).flat_map(|_| dice.shuffled(self.faults.to_vec())).collect();
+        let mut rng = Rng::new(seed);
+        let schedule: Vec<_> = (0..rounds).flat_map(|_| rng.shuffled(self.faults.to_vec())).collect();
         let reports = thread::scope(|scope| {
             let workloads = [
                 scope.spawn(|| recorder.run(&append::ListAppend)),
@@ -121,7 +121,7 @@ impl Scenario {
             let injected = panic::catch_unwind(AssertUnwindSafe(|| {
                 for (fault, duration_ms) in schedule {
                     thread::sleep(PAUSE);
-                    let order = dice.shuffled((0..self.nodes).collect());
+                    let order = rng.shuffled((0..self.nodes).collect());
                     println!(
                         "seed {seed}, {:.2?}: {fault:?} for {duration_ms} ms, nodes {order:?}",
                         started.elapsed()
@@ -132,7 +132,7 @@ impl Scenario {
                     burst.store(false, Ordering::Relaxed);
                     thread::sleep(Duration::from_millis(duration_ms));
                     revert(fault, &mut cluster.nodes[order[0]], network.as_ref());
-                    cluster.wait_formed();
+                    cluster.wait_until_ready();
                 }
                 thread::sleep(PAUSE);
             }));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::session::{Failure, Session};
 use super::workload::{Anomaly, Operation, Violation, Workload, anomalies};
-use crate::dice::Dice;
+use crate::rng::Rng;
 use crate::support::eventually;
 
 /// Key groups in use at a time, each by one client per node. Transactions on one group conflict, so it takes several
@@ -72,7 +72,7 @@ impl Recorder<'_> {
         acknowledged: &[AtomicI64],
     ) -> Vec<(String, Recorded<W>)> {
         let (lane, node) = (client / self.nodes.len(), client % self.nodes.len());
-        let mut dice = Dice::new(self.seed << 8 | client as u64);
+        let mut rng = Rng::new(self.seed << 8 | client as u64);
         let mut history = Vec::new();
         while !self.stop.load(Ordering::Relaxed) {
             let Some(mut session) = Session::connect(self.nodes[node], self.level) else {
@@ -85,12 +85,12 @@ impl Recorder<'_> {
                 let prefix = format!("{}:{lane}:{group}", workload.name());
                 let id = i64::try_from(history.len() * self.nodes.len() + node).unwrap();
                 let operation =
-                    self.record::<W>(&mut session, node, &prefix, workload.generate(&mut dice, id));
+                    self.record::<W>(&mut session, node, &prefix, workload.generate(&mut rng, id));
                 is_usable = operation.outcome.is_ok();
                 acknowledged[lane].fetch_add(is_usable.into(), Ordering::Relaxed);
                 history.push((prefix, operation));
                 if !is_usable || !self.burst.load(Ordering::Relaxed) {
-                    thread::sleep(Duration::from_millis(dice.below(THINK_MS_MAX + 1)));
+                    thread::sleep(Duration::from_millis(rng.below(THINK_MS_MAX + 1)));
                 }
             }
         }

@@ -26,7 +26,7 @@ pub(super) struct Session(Client);
 impl Session {
     /// Connects to `node`. `level` holds the arguments of `CONSISTENCY`; `None` keeps the server's default.
     pub(super) fn connect(node: SocketAddr, level: Option<&str>) -> Option<Session> {
-        let mut session = Session(Client::connect_within(node, REPLY_TIMEOUT).ok()?);
+        let mut session = Session(Client::connect_with_timeout(node, REPLY_TIMEOUT).ok()?);
         session.run(&level.map_or("PING".into(), |level| format!("CONSISTENCY {level}"))).ok()?;
         Some(session)
     }

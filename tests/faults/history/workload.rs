@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use super::session::{Outcome, Session};
-use crate::dice::Dice;
+use crate::rng::Rng;
 
 /// Generates, executes and checks the operations on one *key group*: the keys that share a prefix.
 ///
@@ -16,7 +16,7 @@ pub(super) trait Workload: Sync {
 
     fn name(&self) -> &'static str;
     /// A random operation. `id` is unique within the key group.
-    fn generate(&self, dice: &mut Dice, id: i64) -> Self::Input;
+    fn generate(&self, rng: &mut Rng, id: i64) -> Self::Input;
     /// An operation that reads the whole key group atomically.
     fn final_read() -> Self::Input;
     /// The name under which the report counts `input`.

@@ -2,15 +2,15 @@
 
 use gyre_cluster::coordinator::Tag;
 
-use crate::history::{Action, End};
+use crate::history::{Action, OperationStatus};
 use crate::network::WORKERS;
 use crate::random::Random;
-use crate::workload::Intent;
+use crate::workload::PlannedOperation;
 
 /// The maximum number of retries of a failed operation.
 const RETRIES_MAX: u32 = 2;
 /// The number of SETs per thousand that are immediately followed by another SET of the same key.
-const HASTY_PER_MILLE: u64 = 300;
+const IMMEDIATE_OVERWRITE_PER_MILLE: u64 = 300;
 
 #[derive(Debug, Default)]
 pub(crate) struct Client {
@@ -19,9 +19,9 @@ pub(crate) struct Client {
     pub(crate) worker: usize,
     pub(crate) waiting: Vec<Tag>,
     /// Queued operations, which run before any new one is generated.
-    pub(crate) next: Vec<Intent>,
+    pub(crate) next: Vec<PlannedOperation>,
     /// Whether the queued operations run without think time.
-    pub(crate) is_hasty: bool,
+    pub(crate) skips_think_time: bool,
     retries: u32,
 }
 
@@ -40,32 +40,43 @@ impl Client {
 
     /// Handles the end of an operation or of its connection. Retries the operation if that is safe, usually
     /// on another node.
-    pub(crate) fn told(&mut self, random: &mut Random, nodes: usize, tag: Tag, intent: Intent, end: End) {
+    pub(crate) fn handle_outcome(
+        &mut self,
+        random: &mut Random,
+        nodes: usize,
+        tag: Tag,
+        planned: PlannedOperation,
+        end: OperationStatus,
+    ) {
         self.waiting.retain(|waiting| *waiting != tag);
         match end {
-            End::Done | End::Refused | End::Pending => {
+            OperationStatus::Done | OperationStatus::NoEffect | OperationStatus::Pending => {
                 self.retries = 0;
-                if end == End::Done {
-                    let actions = follow_up(random, intent.action, tag);
-                    self.next.extend(actions.into_iter().map(|action| Intent { action, ..intent }));
-                    self.is_hasty =
-                        matches!(intent.action, Action::Set { .. }) && random.chance(HASTY_PER_MILLE);
-                    if self.is_hasty {
+                if end == OperationStatus::Done {
+                    let actions = follow_up(random, planned.action, tag);
+                    self.next
+                        .extend(actions.into_iter().map(|action| PlannedOperation { action, ..planned }));
+                    self.skips_think_time = matches!(planned.action, Action::Set { .. })
+                        && random.chance(IMMEDIATE_OVERWRITE_PER_MILLE);
+                    if self.skips_think_time {
                         // The next write, through another node, must supersede the one just acknowledged.
                         self.reconnect(random, nodes);
-                        self.next.push(intent);
+                        self.next.push(planned);
                     }
                 }
             }
-            End::Unavailable | End::TimedOut | End::Overloaded | End::Lost => {
+            OperationStatus::Unavailable
+            | OperationStatus::TimedOut
+            | OperationStatus::Overloaded
+            | OperationStatus::Lost => {
                 if random.chance(700) {
                     self.reconnect(random, nodes);
                 }
                 // Retry an operation with an unknown outcome only if it is idempotent.
-                let is_harmless = !intent.action.is_modify() || end == End::Unavailable;
-                if is_harmless && self.retries < RETRIES_MAX {
+                let is_safe_to_retry = !planned.action.is_rmw() || end == OperationStatus::Unavailable;
+                if is_safe_to_retry && self.retries < RETRIES_MAX {
                     self.retries += 1;
-                    self.next.push(intent);
+                    self.next.push(planned);
                 } else {
                     self.retries = 0;
                 }
@@ -75,12 +86,12 @@ impl Client {
 
     /// Stops waiting for `tag`. Returns `false` if the client was not waiting for it.
     pub(crate) fn give_up(&mut self, random: &mut Random, nodes: usize, tag: Tag) -> bool {
-        let waited = self.waiting.contains(&tag);
+        let was_waiting = self.waiting.contains(&tag);
         self.waiting.retain(|waiting| *waiting != tag);
-        if waited {
+        if was_waiting {
             self.reconnect(random, nodes);
         }
-        waited
+        was_waiting
     }
 }
 

@@ -10,7 +10,7 @@ const EPOCH_MS: i64 = 1_767_225_600_000;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WallClock {
     /// The offset from the true time at `since`, in microseconds.
-    ahead: i64,
+    offset_us: i64,
     /// The drift, in microseconds gained per second.
     drift_ppm: i64,
     since: Micros,
@@ -24,12 +24,12 @@ impl WallClock {
 
     /// The clock's reading, in microseconds.
     pub(crate) fn read_us(&self, now: Micros) -> u64 {
-        (EPOCH_MS as u64 * 1_000 + now).saturating_add_signed(self.ahead(now))
+        (EPOCH_MS as u64 * 1_000 + now).saturating_add_signed(self.offset_us(now))
     }
 
     /// Steps the clock by `micros`.
     pub(crate) fn jump(&mut self, now: Micros, micros: i64) {
-        self.ahead = self.ahead(now) + micros;
+        self.offset_us = self.offset_us(now) + micros;
         self.since = now;
     }
 
@@ -40,18 +40,18 @@ impl WallClock {
     }
 
     /// Resets the offset and the drift to zero.
-    pub(crate) fn set_right(&mut self, now: Micros) {
+    pub(crate) fn reset(&mut self, now: Micros) {
         *self = WallClock { since: now, ..WallClock::default() };
     }
 
     /// The offset from the true time, in microseconds.
-    pub(crate) fn ahead(&self, now: Micros) -> i64 {
-        self.ahead + (now - self.since) as i64 / 1_000_000 * self.drift_ppm
+    pub(crate) fn offset_us(&self, now: Micros) -> i64 {
+        self.offset_us + (now - self.since) as i64 / 1_000_000 * self.drift_ppm
     }
 }
 
 /// The true time, in milliseconds since the Unix epoch.
-pub(crate) fn truth_ms(now: Micros) -> u64 {
+pub(crate) fn true_time_ms(now: Micros) -> u64 {
     (EPOCH_MS + (now / 1_000) as i64) as u64
 }
 
@@ -61,14 +61,14 @@ mod tests {
     use crate::queue::SECOND;
 
     #[test]
-    fn a_clock_jumps_drifts_and_is_set_right() {
+    fn a_clock_can_jump_drift_and_be_reset() {
         let mut clock = WallClock::default();
-        assert_eq!(clock.read(5 * SECOND).0, truth_ms(5 * SECOND));
+        assert_eq!(clock.read(5 * SECOND).0, true_time_ms(5 * SECOND));
         clock.jump(5 * SECOND, -3_000_000);
-        assert_eq!(clock.read(6 * SECOND).0, truth_ms(3 * SECOND));
+        assert_eq!(clock.read(6 * SECOND).0, true_time_ms(3 * SECOND));
         clock.set_drift(6 * SECOND, 1_000);
-        assert_eq!(clock.read(106 * SECOND).0, truth_ms(103 * SECOND) + 100);
-        clock.set_right(107 * SECOND);
-        assert_eq!(clock.ahead(200 * SECOND), 0);
+        assert_eq!(clock.read(106 * SECOND).0, true_time_ms(103 * SECOND) + 100);
+        clock.reset(107 * SECOND);
+        assert_eq!(clock.offset_us(200 * SECOND), 0);
     }
 }

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gyre_cluster::control::{Control, Effect, Here, Input, News, Options};
+use gyre_cluster::control::{
+    Control, ControlContext, ControlEffect, ControlEvent, ControlInput, ControlOptions,
+};
 use gyre_cluster::coordinator::Tag;
-use gyre_cluster::gossip::StoreState;
+use gyre_cluster::gossip::StoreHealth;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
@@ -16,17 +18,17 @@ use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::{Plan, Topology};
 use gyre_storage::{Hint, Hlc, KeyRef, PREFIX_END, Record, SLOTS, Slot, Store};
 
-use crate::event::{Event, NodeLocal};
+use crate::environment::Env;
+use crate::event::{Event, NodeEvent};
 use crate::mutation::Mutation;
-use crate::network::{WORKERS, WorkerAt};
+use crate::network::{WORKERS, WorkerAddress};
 use crate::node::{Node, Process, node_id};
 use crate::queue::{MS, Micros};
-use crate::surroundings::Env;
 
 /// The worker whose links the control plane uses, and whose coordinator replays hints.
-pub(crate) const CONTROLLING_WORKER: usize = 0;
+pub(crate) const CONTROL_WORKER: usize = 0;
 /// The maximum duration of a background job on a healthy disk.
-const JOB_TIME: Micros = 3 * MS;
+const JOB_TIME_MAX: Micros = 3 * MS;
 /// The default request timeout, which is half of [`gyre_cluster::hints::SETTLE_DEFAULT`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -35,15 +37,15 @@ const REPLAY: u64 = 1 << 63;
 const NODE_SHIFT: u32 = 40;
 
 /// The control plane of one process.
-pub(crate) struct Plane {
+pub(crate) struct SimControlPlane {
     pub(crate) core: Control,
     /// The time of the next scheduled wakeup.
-    alarm_at: Option<u64>,
+    wakeup_at: Option<u64>,
     /// The hint replays in flight.
-    handing: BTreeMap<u64, (NodeId, Hint)>,
+    replays: BTreeMap<u64, (NodeId, Hint)>,
     last_tag: u64,
     /// The store state last reported to the workers.
-    told: StoreState,
+    reported_store_state: StoreHealth,
 }
 
 /// The node that runs the hint replay `tag`, or `None` if `tag` is a client operation.
@@ -51,36 +53,42 @@ pub(crate) fn node_of(tag: Tag) -> Option<usize> {
     (tag.0 & REPLAY != 0).then_some(((tag.0 & !REPLAY) >> NODE_SHIFT) as usize)
 }
 
-impl Plane {
+impl SimControlPlane {
     /// Creates the control plane of a starting process.
     pub(crate) fn new(
         node: NodeId,
         actor: gyre_cluster::actor::Actor,
         store: &Arc<Store>,
         clock: &Arc<gyre_cluster::clock::HybridClock>,
-        here: &Here,
+        context: &ControlContext,
         env: &mut Env,
-    ) -> Plane {
+    ) -> SimControlPlane {
         let random = env.random.next();
-        let options = Options {
+        let options = ControlOptions {
             node,
             actor,
-            random,
+            random_seed: random,
             request_timeout: REQUEST_TIMEOUT,
             seeds: Vec::new(),
-            forming: None,
+            bootstrap: None,
         };
         // A failing disk is detected soon enough without these effects.
         let mut effects = Vec::new();
-        let core = Control::new(options, Arc::clone(store), Arc::clone(clock), here, &mut effects);
-        Plane { core, alarm_at: None, handing: BTreeMap::new(), last_tag: 0, told: StoreState::Well }
+        let core = Control::new(options, Arc::clone(store), Arc::clone(clock), context, &mut effects);
+        SimControlPlane {
+            core,
+            wakeup_at: None,
+            replays: BTreeMap::new(),
+            last_tag: 0,
+            reported_store_state: StoreHealth::Healthy,
+        }
     }
 }
 
 impl Node {
     /// The node's current state, as the control plane's input context.
-    pub(crate) fn here(&mut self, env: &Env) -> Here {
-        Here {
+    pub(crate) fn context(&mut self, env: &Env) -> ControlContext {
+        ControlContext {
             now: self.now(env.queue.now()),
             wall_us: self.clock.read_us(env.queue.now()),
             settings: env.settings,
@@ -94,88 +102,89 @@ impl Node {
     }
 
     /// Steps the control plane with `input`, executes its effects, and schedules its next wakeup.
-    pub(crate) fn control(&mut self, env: &mut Env, input: Input) {
-        let here = self.here(env);
+    pub(crate) fn control(&mut self, env: &mut Env, input: ControlInput) {
+        let context = self.context(env);
         let Some(Process { control, .. }) = &mut self.process else { return };
         let mut effects = Vec::new();
-        control.core.step(&here, input, &mut effects);
+        control.core.step(&context, input, &mut effects);
         let deadline = control.core.next_deadline().0;
-        if control.alarm_at.is_none_or(|at| at > deadline) {
-            control.alarm_at = Some(deadline);
-            self.later_at(env, deadline, NodeLocal::Control { at: deadline });
+        if control.wakeup_at.is_none_or(|at| at > deadline) {
+            control.wakeup_at = Some(deadline);
+            self.schedule_at(env, deadline, NodeEvent::Control { at: deadline });
         }
         self.check_time(env);
-        effects.into_iter().for_each(|effect| self.carry_out(env, effect));
+        effects.into_iter().for_each(|effect| self.execute_effect(env, effect));
     }
 
     /// Handles a link from `worker` to `peer` going up or down.
     pub(crate) fn linked(&mut self, env: &mut Env, worker: usize, peer: usize, is_linked: bool) {
-        if worker == CONTROLLING_WORKER {
-            self.control(env, Input::Linked { peer: node_id(peer), is_linked });
+        if worker == CONTROL_WORKER {
+            self.control(env, ControlInput::Linked { peer: node_id(peer), is_linked });
             self.distort_topology(env);
         }
     }
 
-    fn later_at(&self, env: &mut Env, at: Micros, local: NodeLocal) {
-        env.queue.at(at, Event::Node { node: self.index, boot: self.boot, local });
+    fn schedule_at(&self, env: &mut Env, at: Micros, payload: NodeEvent) {
+        env.queue.at(at, Event::Node { node: self.index, boot: self.boot, payload });
     }
 
     /// Handles the control plane's timer.
     pub(crate) fn wake_control(&mut self, env: &mut Env, at: u64) {
         let Some(Process { control, .. }) = &mut self.process else { return };
-        if control.alarm_at == Some(at) {
-            control.alarm_at = None;
-            self.control(env, Input::Tick);
+        if control.wakeup_at == Some(at) {
+            control.wakeup_at = None;
+            self.control(env, ControlInput::Tick);
         }
     }
 
-    fn carry_out(&mut self, env: &mut Env, effect: Effect) {
+    fn execute_effect(&mut self, env: &mut Env, effect: ControlEffect) {
         match effect {
-            Effect::Send { to, bytes } => self.send(env, to, &bytes),
-            Effect::Job(job) => {
-                let took = env.random.below(JOB_TIME) * self.disk_slowness;
-                let local = NodeLocal::Job { job: Box::new(job), took };
-                self.later_at(env, env.queue.now() + took, local);
+            ControlEffect::Send { to, bytes } => self.send(env, to, &bytes),
+            ControlEffect::Job(job) => {
+                let took = env.random.below(JOB_TIME_MAX) * self.disk_slowdown;
+                let payload = NodeEvent::Job { job: Box::new(job), duration: took };
+                self.schedule_at(env, env.queue.now() + took, payload);
             }
-            Effect::Replay { target, hint } => self.replay(env, target, &hint),
-            Effect::Close { db, key } => {
+            ControlEffect::Replay { target, hint } => self.replay(env, target, &hint),
+            ControlEffect::DeleteExpired { db, key } => {
                 let Some(Process { control, .. }) = &mut self.process else { return };
                 control.last_tag += 1;
                 let tag = Tag(REPLAY | (self.index as u64) << NODE_SHIFT | control.last_tag);
-                self.step(env, CONTROLLING_WORKER, |core, shell, now| {
-                    core.close(shell, now, tag, KeyRef::new(db, &key));
+                self.step(env, CONTROL_WORKER, |core, shell, now| {
+                    core.delete_if_expired(shell, now, tag, KeyRef::new(db, &key));
                 });
             }
-            Effect::Evict(_) => unreachable!("simulated nodes have no data size limit"),
-            Effect::Judged { peer, down } => {
+            ControlEffect::Evict(_) => unreachable!("simulated nodes have no data size limit"),
+            ControlEffect::PeerLiveness { peer, down } => {
                 env.suspicions += u64::from(down.is_some());
-                self.each_core(
-                    env,
-                    |core| if down.is_none() { core.trust(peer) } else { core.suspect(peer) },
-                );
+                self.each_core(env, |core| {
+                    if down.is_none() { core.clear_suspicion(peer) } else { core.suspect(peer) }
+                });
                 self.distort_topology(env);
             }
-            Effect::Room { peer, has_room } => self.each_core(env, |core| core.set_full(peer, !has_room)),
-            Effect::Kept { keeper, kept_for } => {
-                self.each_core(env, |core| core.set_kept(keeper, kept_for.clone()));
+            ControlEffect::PeerDiskSpace { peer, has_free_space } => {
+                self.each_core(env, |core| core.set_full(peer, !has_free_space));
             }
-            Effect::Fence { epoch, is_forced } => self.fence(env, epoch, is_forced),
-            Effect::Decided(plan) => self.decided(env, *plan),
-            Effect::Lapse(vote) => self.lapse(env, vote),
-            Effect::News(News::Exchanged { moved, trouble, .. }) => {
-                env.exchanged += moved.rows_pulled + moved.rows_pushed;
-                env.exchanges += u64::from(trouble.is_none());
+            ControlEffect::HintTargets { holder: hint_holder, hint_targets: targets } => {
+                self.each_core(env, |core| core.set_hint_targets(hint_holder, targets.clone()));
             }
-            Effect::Dial { .. } | Effect::Join { .. } | Effect::GiveUp(_) => {
+            ControlEffect::Fence { epoch, is_forced } => self.fence(env, epoch, is_forced),
+            ControlEffect::Decided(plan) => self.install_plan(env, *plan),
+            ControlEffect::ExpireMember(vote) => self.expire_member(env, vote),
+            ControlEffect::Log(ControlEvent::RepairSessionEnded { stats: moved, error, .. }) => {
+                env.rows_repaired += moved.rows_pulled + moved.rows_pushed;
+                env.repair_sessions += u64::from(error.is_none());
+            }
+            ControlEffect::Dial { .. } | ControlEffect::Join { .. } | ControlEffect::Exit(_) => {
                 unreachable!("simulated nodes start as cluster members")
             }
-            Effect::Changed(heard) => {
+            ControlEffect::Invalidate(changes) => {
                 let wall = self.now(env.queue.now()).wall;
                 let Some(process) = &mut self.process else { return };
-                let outdated = process.copies.hear(&heard, wall);
-                env.outdated.extend(outdated.into_iter().map(|outdated| (self.index, outdated)));
+                let outdated = process.tracked_keys.apply_notifications(&changes, wall);
+                env.invalidations.extend(outdated.into_iter().map(|outdated| (self.index, outdated)));
             }
-            Effect::News(_) => {}
+            ControlEffect::Log(_) => {}
         }
     }
 
@@ -191,12 +200,12 @@ impl Node {
         if is_fenced {
             let commits = workers.iter().map(|worker| worker.pending.last_commit_at);
             let at = commits.fold(env.queue.now(), Micros::max) + 1;
-            self.later_at(env, at, NodeLocal::Fenced { epoch });
+            self.schedule_at(env, at, NodeEvent::Fenced { epoch });
         }
     }
 
     /// Installs a plan that the owners have decided.
-    fn decided(&mut self, env: &mut Env, plan: Plan) {
+    fn install_plan(&mut self, env: &mut Env, plan: Plan) {
         let Some(process) = &self.process else { return };
         if plan > process.topology.plan {
             let topology = Topology { plan, ..process.topology.clone() };
@@ -214,13 +223,13 @@ impl Node {
             message = Message::Topology { bytes: &document };
         }
         if let Message::Changes { changes, .. } = &mut message
-            && let Some(known) = &mut changes.known
+            && let Some(known) = &mut changes.changes
         {
             // `repaired` is nonempty only under a planted bug.
             known.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
-        let at = WorkerAt { node: self.index, worker: CONTROLLING_WORKER };
-        let Env { queue, random, network, names, .. } = env;
+        let at = WorkerAddress { node: self.index, worker: CONTROL_WORKER };
+        let Env { queue, random, network, node_indices: names, .. } = env;
         network.send(queue, random, at, names[&to], &message, hlc.now());
     }
 
@@ -241,9 +250,9 @@ impl Node {
         }
         control.last_tag += 1;
         let number = control.last_tag;
-        control.handing.insert(number, (target, hint.clone()));
+        control.replays.insert(number, (target, hint.clone()));
         let tag = Tag(REPLAY | (self.index as u64) << NODE_SHIFT | number);
-        self.step(env, CONTROLLING_WORKER, |core, shell, now| {
+        self.step(env, CONTROL_WORKER, |core, shell, now| {
             let since = shell.store.first_missed(target.0, hint.key());
             core.replay(shell, now, tag, (target, since), hint.key());
         });
@@ -251,57 +260,60 @@ impl Node {
     }
 
     /// Handles the end of a hint replay.
-    pub(crate) fn handed(&mut self, env: &mut Env, tag: Tag, outcome: Outcome) {
+    pub(crate) fn finish_replay(&mut self, env: &mut Env, tag: Tag, outcome: Outcome) {
         let number = tag.0 & ((1 << NODE_SHIFT) - 1);
         let Some(Process { control, .. }) = &mut self.process else { return };
-        let Some((target, hint)) = control.handing.remove(&number) else { return };
+        let Some((target, hint)) = control.replays.remove(&number) else { return };
         let record = if let Outcome::Replayed(record) = outcome { Some(record) } else { None };
-        self.control(env, Input::Replayed { target, hint, record });
+        self.control(env, ControlInput::Replayed { target, hint, record });
     }
 
     /// Runs store maintenance. If the store has failed, filled up or recovered, notifies the workers and the
     /// peers.
-    pub(crate) fn tend_store(&mut self, env: &mut Env) {
+    pub(crate) fn maintain_store(&mut self, env: &mut Env) {
         let Some(Process { store, control, .. }) = &mut self.process else { return };
         store.maintain(0);
-        let state = StoreState::of(store);
-        if std::mem::replace(&mut control.told, state) != state {
-            env.fillings += u64::from(state == StoreState::Full);
+        let state = StoreHealth::of(store);
+        if std::mem::replace(&mut control.reported_store_state, state) != state {
+            env.disks_filled += u64::from(state == StoreHealth::Full);
             self.each_core(env, |core| core.set_store(state));
-            self.control(env, Input::Tick);
+            self.control(env, ControlInput::Tick);
         }
     }
 
     /// Whether this node has completed anti-entropy for all its slots with all their replicas since `clock`,
     /// and no slot is marked for repair.
-    pub(crate) fn has_compared_since(&self, ring: &Ring, clock: Hlc) -> bool {
+    pub(crate) fn has_repaired_since(&self, ring: &Ring, clock: Hlc) -> bool {
         let Some(process) = &self.process else { return false };
         let is_marked = process.store.marked_slots().map_or(true, |marks| !marks.is_empty());
         let verified = process.control.core.verified();
         let is_verified = |slot: Slot| {
             let known = verified.slot(ring, node_id(self.index), slot);
-            known.is_none_or(|known| known.before() >= clock)
+            known.is_none_or(|known| known.min_time() >= clock)
         };
         !is_marked && (0..SLOTS).all(is_verified)
     }
 
     /// Describes a record that is still on disk although it was deleted or expired at `clock`. Returns `None`
     /// if there is none.
-    pub(crate) fn dead_left(&self, now: Micros, clock: Hlc) -> Option<String> {
+    pub(crate) fn leftover_tombstone(&self, now: Micros, clock: Hlc) -> Option<String> {
         let page =
             self.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true)).ok()?;
         let has_rows = |name: &[u8], record: &Record| record.rows(KeyRef::new(0, name)).next().is_some();
         let (_, name, record) = page.entries.into_iter().find(|(_, name, record)| {
-            has_rows(name, record) && !has_rows(name, &record.without_dead(clock))
+            has_rows(name, record) && !has_rows(name, &record.apply_gc_watermark(clock))
         })?;
         let (name, status) = (String::from_utf8_lossy(&name), self.status(now));
-        Some(format!("node {} has not purged {record:?} of {name}, which was deleted or expired long ago: {status}", self.index))
+        Some(format!(
+            "node {} has not purged {record:?} of {name}, which was deleted or expired long ago: {status}",
+            self.index
+        ))
     }
 
     /// The anti-entropy and tombstone GC status, for failure messages.
     pub(crate) fn status(&self, now: Micros) -> String {
         let Some(process) = &self.process else { return "the node is not running".into() };
         let status = process.control.core.status(process.hlc.at(MonoMicros(now)));
-        format!("{:?} {:?}", status.repair, status.purge)
+        format!("{:?} {:?}", status.repair, status.gc)
     }
 }

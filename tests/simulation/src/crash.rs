@@ -7,27 +7,27 @@ use std::fmt;
 
 use crate::event::Event;
 use crate::fault::FaultEvent;
-use crate::history::{Action, End, Kind, Operation};
-use crate::plan::Plan;
+use crate::history::{Action, KeyKind, Operation, OperationStatus};
+use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
-use crate::report::Report;
-use crate::runner::Failure;
+use crate::report::SimulationReport;
+use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// The time of the first crash.
 const FIRST_AT: Micros = 10 * SECOND;
 /// The downtime: long enough for fallbacks to replace both nodes.
-const LENGTH: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
+const DOWNTIME: std::ops::Range<Micros> = 500 * MS..1_500 * MS;
 /// The time between two crashes. Hints from the previous crash are often still pending.
 const GAP: std::ops::Range<Micros> = 4 * SECOND..16 * SECOND;
 /// The maximum number of stale reads listed in the report.
-const TOLD_MAX: usize = 20;
+const EXAMPLES_MAX: usize = 20;
 
 /// The result of the scenario.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CrashReport {
     /// The report of the whole run.
-    pub run: Report,
+    pub run: SimulationReport,
     /// How often two processes were killed.
     pub crashes: u64,
     /// The number of successful reads.
@@ -35,17 +35,17 @@ pub struct CrashReport {
     /// The number of reads that missed a write or increment acknowledged before they started.
     pub stale: u64,
     /// Descriptions of the first stale reads.
-    pub told: Vec<String>,
+    pub examples: Vec<String>,
 }
 
 /// Repeatedly kills two of `nodes` nodes for two simulated minutes, using `seed`.
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation.
-pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, Failure> {
-    let mut world = World::new(Plan::crashing(seed, nodes));
+pub fn crash(seed: u64, nodes: usize) -> Result<CrashReport, SeedFailure> {
+    let mut world = World::new(RunPlan::for_crash(seed, nodes));
     world.env.queue.after(FIRST_AT, Event::Fault(FaultEvent::Crash));
-    let run = world.run().map_err(|what| Failure { seed, what })?;
+    let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let mut report = CrashReport { run, crashes: world.crashes, ..CrashReport::default() };
     let mut keys: BTreeMap<usize, Vec<&Operation>> = BTreeMap::new();
     for operation in world.history.all().iter().filter(|operation| operation.client.is_some()) {
@@ -62,39 +62,39 @@ impl World {
             return;
         }
         // From now on, stale reads are counted instead of failing the run.
-        self.checkers.somebody_was_silent();
+        self.checkers.record_unresponsive_peer();
         let first = self.env.random.index(self.plan.nodes);
         let second = (first + self.env.random.within(1..self.plan.nodes as u64) as usize) % self.plan.nodes;
         let mut longest = 0;
         for node in [first, second] {
-            let (delay, length) = (self.env.random.below(100 * MS), self.env.random.within(LENGTH));
-            longest = longest.max(delay + length);
-            self.later(delay, FaultEvent::Kill(node, length));
+            let (delay, downtime) = (self.env.random.below(100 * MS), self.env.random.within(DOWNTIME));
+            longest = longest.max(delay + downtime);
+            self.schedule_fault(delay, FaultEvent::Kill(node, downtime));
         }
         self.crashes += 1;
         let gap = self.env.random.within(GAP);
-        self.later(longest + gap, FaultEvent::Crash);
+        self.schedule_fault(longest + gap, FaultEvent::Crash);
     }
 }
 
 impl CrashReport {
     /// Counts the stale reads of one key. A read must observe every write acknowledged before it started.
-    fn count(&mut self, kind: Kind, operations: &[&Operation]) {
-        let done = || operations.iter().filter(|operation| operation.end == End::Done);
+    fn count(&mut self, kind: KeyKind, operations: &[&Operation]) {
+        let done = || operations.iter().filter(|operation| operation.end == OperationStatus::Done);
         for read in done().filter(|operation| operation.action == Action::Get) {
-            let is_before = |write: &&&Operation| !write.action.is_read() && write.ended_at < read.begun_at;
+            let is_before = |write: &&&Operation| !write.action.is_read() && write.ended_at < read.started_at;
             let before = || done().filter(is_before);
             let newest = before().max_by_key(|write| write.version);
             let added = |write: &&Operation| if let Action::Add { delta } = write.action { delta } else { 0 };
             let is_stale = match kind {
-                Kind::Counter => read.count < Some(before().map(added).sum()),
+                KeyKind::Counter => read.count < Some(before().map(added).sum()),
                 _ => newest.is_some_and(|write| read.version < write.version),
             };
             self.reads += 1;
             self.stale += u64::from(is_stale);
-            if is_stale && self.told.len() < TOLD_MAX {
+            if is_stale && self.examples.len() < EXAMPLES_MAX {
                 let written = newest.map(ToString::to_string).unwrap_or_default();
-                self.told.push(format!("{written}\n{read}"));
+                self.examples.push(format!("{written}\n{read}"));
             }
         }
     }
@@ -102,12 +102,9 @@ impl CrashReport {
 
 impl fmt::Display for CrashReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let CrashReport { run, crashes, reads, stale, told } = self;
-        writeln!(
-            f,
-            "{crashes} two-node crashes: {stale} of {reads} reads missed an acknowledged write"
-        )?;
-        told.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
+        let CrashReport { run, crashes, reads, stale, examples } = self;
+        writeln!(f, "{crashes} two-node crashes: {stale} of {reads} reads missed an acknowledged write")?;
+        examples.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{run}")
     }
 }

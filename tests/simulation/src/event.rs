@@ -1,6 +1,6 @@
 //! The events of the discrete-event simulation, and the node that each one targets.
 
-use gyre_cluster::control::Job;
+use gyre_cluster::control::StorageJob;
 use gyre_cluster::coordinator::{OpId, Tag, Ticket};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::ScanRange;
@@ -8,7 +8,7 @@ use gyre_cluster::topology::Databases;
 use gyre_storage::{SlotSet, Version};
 
 use crate::fault::FaultEvent;
-use crate::network::{LinkIndex, Packet, WorkerAt};
+use crate::network::{LinkIndex, Packet, WorkerAddress};
 use crate::queue::{Micros, Queue};
 
 /// A scheduled event.
@@ -23,15 +23,15 @@ pub(crate) enum Event {
     /// The owner of a disconnected link tries to reconnect.
     Dial { link: LinkIndex },
     /// A worker-local event. Ignored if the node has restarted since it was scheduled.
-    Worker { at: WorkerAt, boot: u32, local: Local },
+    Worker { at: WorkerAddress, boot: u32, payload: WorkerEvent },
     /// A node-local event. Ignored if the node has restarted since it was scheduled.
-    Node { node: usize, boot: u32, local: NodeLocal },
+    Node { node: usize, boot: u32, payload: NodeEvent },
     /// A client's operation reaches its node.
     Invoke { node: usize, tag: Tag },
     /// A client takes its next step.
     Client { client: usize },
     /// A client's timeout for an operation expires.
-    Patience { tag: Tag },
+    ClientTimeout { tag: Tag },
     /// A fault starts or ends.
     Fault(FaultEvent),
     /// A database is flushed.
@@ -40,11 +40,11 @@ pub(crate) enum Event {
 
 /// An event that a worker waits for.
 #[derive(Debug)]
-pub(crate) enum Local {
+pub(crate) enum WorkerEvent {
     /// The worker's batch has reached the disk.
     Commit,
     /// Planted bug: the operations that wait for the batch are notified too early.
-    EarlyAcknowledgement,
+    EarlyAcknowledgment,
     /// A timer of the worker's coordinator is due.
     Tick { at: u64 },
     /// A record was read from the disk.
@@ -54,14 +54,14 @@ pub(crate) enum Local {
     /// A page was counted.
     Count { ticket: Ticket, slots: SlotSet },
     /// A flush version was persisted.
-    Horizon { ticket: Ticket, databases: Databases, version: Version },
+    FlushVersion { ticket: Ticket, databases: Databases, version: Version },
     /// An operation has acquired the lock that it waited for.
     Locked { op: OpId, key_hash: u64 },
 }
 
 /// A background event of a node.
 #[derive(Debug)]
-pub(crate) enum NodeLocal {
+pub(crate) enum NodeEvent {
     /// Syncs all data to stable storage.
     Sync,
     /// Drops superseded rows.
@@ -71,7 +71,7 @@ pub(crate) enum NodeLocal {
     /// All rows that the workers accepted before they fenced off earlier epochs are on disk.
     Fenced { epoch: u64 },
     /// A background job of the control plane has completed, after the given duration.
-    Job { job: Box<Job>, took: Micros },
+    Job { job: Box<StorageJob>, duration: Micros },
 }
 
 impl Event {
@@ -84,7 +84,7 @@ impl Event {
             }
             Event::Worker { at, .. } => Some(at.node),
             Event::Node { node, .. } | Event::Invoke { node, .. } => Some(*node),
-            Event::Client { .. } | Event::Patience { .. } | Event::Fault(_) | Event::Flush => None,
+            Event::Client { .. } | Event::ClientTimeout { .. } | Event::Fault(_) | Event::Flush => None,
         }
     }
 
@@ -99,11 +99,11 @@ impl Event {
             Event::LinkTimeout { link, .. } => (2, u64::from(link.0)),
             Event::LinkBroken { link, .. } => (3, u64::from(link.0)),
             Event::Dial { link } => (4, u64::from(link.0)),
-            Event::Worker { at, local, .. } => (5, (at.node * 64 + at.worker * 32 + local.code()) as u64),
+            Event::Worker { at, payload, .. } => (5, (at.node * 64 + at.worker * 32 + payload.code()) as u64),
             Event::Node { node, .. } => (6, *node as u64),
             Event::Invoke { tag, .. } => (7, tag.0),
             Event::Client { client } => (8, *client as u64),
-            Event::Patience { tag } => (9, tag.0),
+            Event::ClientTimeout { tag } => (9, tag.0),
             Event::Fault(_) => (10, 0),
             Event::Flush => (11, 0),
         };
@@ -111,17 +111,17 @@ impl Event {
     }
 }
 
-impl Local {
+impl WorkerEvent {
     fn code(&self) -> usize {
         match self {
-            Local::Commit => 1,
-            Local::Tick { .. } => 2,
-            Local::Record { .. } => 3,
-            Local::Page { .. } => 4,
-            Local::Count { .. } => 5,
-            Local::Horizon { .. } => 6,
-            Local::Locked { .. } => 7,
-            Local::EarlyAcknowledgement => 8,
+            WorkerEvent::Commit => 1,
+            WorkerEvent::Tick { .. } => 2,
+            WorkerEvent::Record { .. } => 3,
+            WorkerEvent::Page { .. } => 4,
+            WorkerEvent::Count { .. } => 5,
+            WorkerEvent::FlushVersion { .. } => 6,
+            WorkerEvent::Locked { .. } => 7,
+            WorkerEvent::EarlyAcknowledgment => 8,
         }
     }
 }

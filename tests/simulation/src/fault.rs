@@ -4,12 +4,12 @@ use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
 use gyre_storage::FsyncPolicy;
 
 use crate::event::Event;
-use crate::network::{LinkIndex, WORKERS, WorkerAt};
+use crate::network::{LinkIndex, WORKERS, WorkerAddress};
 use crate::queue::{HOUR, MS, Micros, SECOND};
 use crate::world::World;
 
 /// For this long after a clock is corrected, peers may still count it as wrong.
-const CLOCK_FORGOTTEN_AFTER: Micros = 6 * SECOND;
+const CLOCK_SUSPICION_TIME: Micros = 6 * SECOND;
 
 /// Kinds of fault that a plan chooses from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,9 +19,9 @@ pub(crate) enum FaultKind {
     /// One side receives the other side's messages, but its own messages are blocked.
     OneWayPartitions,
     /// Two nodes cannot reach each other.
-    BrokenPairs,
+    PairPartitions,
     /// Links disconnect spontaneously.
-    BrokenLinks,
+    Disconnects,
     /// One link stays open but delivers nothing.
     FrozenLinks,
     /// A node's links are many times slower.
@@ -56,8 +56,8 @@ impl FaultKind {
     pub(crate) const ALL: [FaultKind; 18] = [
         FaultKind::Partitions,
         FaultKind::OneWayPartitions,
-        FaultKind::BrokenPairs,
-        FaultKind::BrokenLinks,
+        FaultKind::PairPartitions,
+        FaultKind::Disconnects,
         FaultKind::FrozenLinks,
         FaultKind::SlowNodes,
         FaultKind::Kills,
@@ -79,7 +79,7 @@ impl FaultKind {
 #[derive(Debug)]
 pub(crate) enum FaultEvent {
     /// Injects a random fault and schedules the next one.
-    Strike,
+    Inject,
     /// Partitions the cluster into two halves for the given time.
     Split(Micros),
     /// Unblocks these (sender, receiver) pairs.
@@ -87,15 +87,15 @@ pub(crate) enum FaultEvent {
     /// A frozen link resumes delivery.
     Thaw(LinkIndex),
     /// A slow node's links return to normal speed.
-    Quicken(usize),
+    RestoreSpeed(usize),
     /// A node or a link becomes unresponsive for a while.
     Freeze,
     /// Two processes are killed.
     Crash,
     /// A random node goes down for a long time.
-    Away,
+    LongOutage,
     /// An operator requests a ring change.
-    Order,
+    RingChange,
     /// A process is killed, and restarted after the given time.
     Kill(usize, Micros),
     /// A machine is started.
@@ -105,231 +105,231 @@ pub(crate) enum FaultEvent {
     /// A paused process resumes.
     Resume(usize),
     /// A clock is corrected.
-    SetClock(usize),
+    ResetClock(usize),
     /// A disk recovers. A process that its failure had stopped is restarted.
-    MendDisk(usize),
+    RepairDisk(usize),
 }
 
 impl World {
     /// Starts or ends a fault.
     pub(crate) fn fault(&mut self, event: FaultEvent) {
         match event {
-            FaultEvent::Strike if self.is_healing => {}
-            FaultEvent::Strike => {
+            FaultEvent::Inject if self.is_healing => {}
+            FaultEvent::Inject => {
                 let kind = self.plan.faults.clone();
                 let kind = self.env.random.pick(&kind);
-                self.strike(kind);
-                let gap = self.env.random.skewed(self.plan.fault_gap.clone());
-                self.later(gap, FaultEvent::Strike);
+                self.inject(kind);
+                let gap = self.env.random.log_uniform(self.plan.fault_gap.clone());
+                self.schedule_fault(gap, FaultEvent::Inject);
             }
-            FaultEvent::Split(length) => {
+            FaultEvent::Split(duration) => {
                 let half = self.plan.nodes / 2;
                 let pairs =
                     (0..half).flat_map(|a| (half..self.plan.nodes).flat_map(move |b| [(a, b), (b, a)]));
-                self.block(pairs.collect(), length);
+                self.block(pairs.collect(), duration);
             }
             FaultEvent::Unblock(pairs) => {
-                let crate::surroundings::Env { queue, random, network, .. } = &mut self.env;
+                let crate::environment::Env { queue, random, network, .. } = &mut self.env;
                 pairs.iter().for_each(|&(from, to)| network.unblock(queue, random, from, to));
             }
             FaultEvent::Thaw(link) => {
-                let crate::surroundings::Env { queue, random, network, .. } = &mut self.env;
+                let crate::environment::Env { queue, random, network, .. } = &mut self.env;
                 network.thaw(queue, random, link);
             }
-            FaultEvent::Quicken(node) => self.set_slowness(node, 1),
-            FaultEvent::Freeze => self.freeze_something(),
+            FaultEvent::RestoreSpeed(node) => self.set_slowdown(node, 1),
+            FaultEvent::Freeze => self.inject_freeze(),
             FaultEvent::Crash => self.crash_two(),
-            FaultEvent::Away => self.away(),
-            FaultEvent::Order => self.order_something(),
-            FaultEvent::Kill(node, length) => self.kill(node, length),
+            FaultEvent::LongOutage => self.start_long_outage(),
+            FaultEvent::RingChange => self.request_random_ring_change(),
+            FaultEvent::Kill(node, duration) => self.kill(node, duration),
             FaultEvent::Start(node) => self.start(node),
             FaultEvent::Rejoin(node) => self.rejoin(node),
             FaultEvent::Resume(node) => self.resume(node),
-            FaultEvent::SetClock(node) => {
+            FaultEvent::ResetClock(node) => {
                 let now = self.env.queue.now();
-                self.nodes[node].clock.set_right(now);
-                self.clock_right_at[node] = Some(now);
+                self.nodes[node].clock.reset(now);
+                self.clock_reset_at[node] = Some(now);
             }
-            FaultEvent::MendDisk(node) => self.mend_disk(node),
+            FaultEvent::RepairDisk(node) => self.repair_disk(node),
         }
     }
 
-    pub(crate) fn later(&mut self, delay: Micros, event: FaultEvent) {
+    pub(crate) fn schedule_fault(&mut self, delay: Micros, event: FaultEvent) {
         self.env.queue.after(delay, Event::Fault(event));
     }
 
-    fn length(&mut self) -> Micros {
-        self.env.random.skewed(self.plan.fault_length.clone())
+    fn duration(&mut self) -> Micros {
+        self.env.random.log_uniform(self.plan.fault_duration.clone())
     }
 
-    fn strike(&mut self, kind: FaultKind) {
+    fn inject(&mut self, kind: FaultKind) {
         let node = self.env.random.index(self.plan.nodes);
-        let length = self.length();
+        let duration = self.duration();
         self.env.queue.fold(kind as u64 * 1_000 + node as u64);
-        self.strikes += 1;
+        self.faults_injected += 1;
         match kind {
-            FaultKind::Partitions => self.partition(length, false),
-            FaultKind::OneWayPartitions => self.partition(length, true),
-            FaultKind::BrokenPairs => {
+            FaultKind::Partitions => self.partition(duration, false),
+            FaultKind::OneWayPartitions => self.partition(duration, true),
+            FaultKind::PairPartitions => {
                 let other = self.env.random.index(self.plan.nodes);
-                self.block(vec![(node, other), (other, node)], length);
+                self.block(vec![(node, other), (other, node)], duration);
             }
-            FaultKind::BrokenLinks => self.break_links(),
-            FaultKind::FrozenLinks => self.freeze_link(length),
+            FaultKind::Disconnects => self.break_links(),
+            FaultKind::FrozenLinks => self.freeze_link(duration),
             FaultKind::SlowNodes => {
-                let times = self.env.random.skewed(3..300) as u16;
-                self.set_slowness(node, times);
-                self.later(length, FaultEvent::Quicken(node));
+                let factor = self.env.random.log_uniform(3..300) as u16;
+                self.set_slowdown(node, factor);
+                self.schedule_fault(duration, FaultEvent::RestoreSpeed(node));
             }
-            FaultKind::Kills => self.kill(node, length),
-            FaultKind::PowerLosses if self.may_lose_rows(node) => self.lose_power(node, length),
+            FaultKind::Kills => self.kill(node, duration),
+            FaultKind::PowerLosses if self.may_lose_rows(node) => self.lose_power(node, duration),
             FaultKind::PowerLosses => {}
-            FaultKind::RestartStorms => self.storm(),
-            FaultKind::Pauses => self.pause(node, length),
-            FaultKind::ClockSteps => self.jump(node, 240 * MS, length),
-            FaultKind::ClockJumps if self.may_clock_be_wrong(node) => self.jump(node, HOUR, length),
+            FaultKind::RestartStorms => self.restart_storm(),
+            FaultKind::Pauses => self.pause(node, duration),
+            FaultKind::ClockSteps => self.step_clock(node, 240 * MS, duration),
+            FaultKind::ClockJumps if self.may_clock_be_wrong(node) => self.step_clock(node, HOUR, duration),
             FaultKind::ClockJumps => {}
-            FaultKind::ClockStorms => self.jump(node, HOUR, length),
+            FaultKind::ClockStorms => self.step_clock(node, HOUR, duration),
             FaultKind::ClockDrifts => {
                 let drift = self.env.random.within(0..1_000) as i64 - 500;
                 let now = self.env.queue.now();
                 self.nodes[node].clock.set_drift(now, drift);
-                self.later(length.min(240 * SECOND), FaultEvent::SetClock(node));
+                self.schedule_fault(duration.min(240 * SECOND), FaultEvent::ResetClock(node));
             }
             FaultKind::SyncFailures if self.may_lose_rows(node) => {
                 self.nodes[node].disk.fail_syncs(true);
                 self.unsafe_disks.insert(node);
-                self.later(length, FaultEvent::MendDisk(node));
+                self.schedule_fault(duration, FaultEvent::RepairDisk(node));
             }
             FaultKind::SyncFailures => {}
             FaultKind::FullDisks => {
-                let room = self.env.random.below(3_000);
-                self.nodes[node].disk.set_room(Some(room));
-                self.later(length, FaultEvent::MendDisk(node));
+                let free_bytes = self.env.random.below(3_000);
+                self.nodes[node].disk.set_free_bytes(Some(free_bytes));
+                self.schedule_fault(duration, FaultEvent::RepairDisk(node));
             }
             FaultKind::SlowDisks => {
-                self.nodes[node].disk_slowness = self.env.random.skewed(5..500);
-                self.later(length, FaultEvent::MendDisk(node));
+                self.nodes[node].disk_slowdown = self.env.random.log_uniform(5..500);
+                self.schedule_fault(duration, FaultEvent::RepairDisk(node));
             }
-            FaultKind::DiskLosses if self.may_lose_disk(node) => self.lose_disk(node, length),
+            FaultKind::DiskLosses if self.may_lose_disk(node) => self.lose_disk(node, duration),
             FaultKind::DiskLosses => {}
         }
     }
 
     /// Partitions off a random subset of nodes. In a one-way partition, only one direction is blocked.
-    fn partition(&mut self, length: Micros, is_one_way: bool) {
+    fn partition(&mut self, duration: Micros, is_one_way: bool) {
         let nodes = self.plan.nodes;
-        let share = self.env.random.pick(&[200, 500]);
-        let side: Vec<bool> = (0..nodes).map(|_| self.env.random.chance(share)).collect();
+        let per_mille = self.env.random.pick(&[200, 500]);
+        let side: Vec<bool> = (0..nodes).map(|_| self.env.random.chance(per_mille)).collect();
         let mut pairs = Vec::new();
         for from in 0..nodes {
             for to in (0..nodes).filter(|&to| side[from] != side[to] && (side[from] || !is_one_way)) {
                 pairs.push((from, to));
             }
         }
-        self.block(pairs, length);
+        self.block(pairs, duration);
     }
 
     /// Blocks the (sender, receiver) `pairs` for `duration`.
-    pub(crate) fn block(&mut self, pairs: Vec<(usize, usize)>, length: Micros) {
+    pub(crate) fn block(&mut self, pairs: Vec<(usize, usize)>, duration: Micros) {
         pairs.iter().filter(|(from, to)| from != to).for_each(|&(from, to)| self.env.network.block(from, to));
         let pairs = pairs.into_iter().filter(|(from, to)| from != to).collect();
-        self.later(length, FaultEvent::Unblock(pairs));
+        self.schedule_fault(duration, FaultEvent::Unblock(pairs));
     }
 
     fn break_links(&mut self) {
         for _ in 0..self.env.random.within(1..8) {
-            let link = self.some_link();
+            let link = self.random_link();
             if let Some(connection) = self.env.network.connection(link) {
                 self.env.queue.after(0, Event::LinkBroken { link, connection });
             }
         }
     }
 
-    fn some_link(&mut self) -> LinkIndex {
+    fn random_link(&mut self) -> LinkIndex {
         let random = &mut self.env.random;
-        let owner = WorkerAt { node: random.index(self.plan.nodes), worker: random.index(WORKERS) };
+        let owner = WorkerAddress { node: random.index(self.plan.nodes), worker: random.index(WORKERS) };
         LinkIndex::of(owner, random.index(self.plan.nodes), self.plan.nodes)
     }
 
-    pub(crate) fn freeze_link(&mut self, length: Micros) {
-        let link = self.some_link();
+    pub(crate) fn freeze_link(&mut self, duration: Micros) {
+        let link = self.random_link();
         self.env.network.freeze(link);
-        self.later(length, FaultEvent::Thaw(link));
+        self.schedule_fault(duration, FaultEvent::Thaw(link));
     }
 
-    fn set_slowness(&mut self, node: usize, times: u16) {
+    fn set_slowdown(&mut self, node: usize, factor: u16) {
         for peer in 0..self.plan.nodes {
-            self.env.network.set_slowness(node, peer, times);
-            self.env.network.set_slowness(peer, node, times);
+            self.env.network.set_slowdown(node, peer, factor);
+            self.env.network.set_slowdown(peer, node, factor);
         }
     }
 
-    fn kill(&mut self, node: usize, length: Micros) {
+    fn kill(&mut self, node: usize, duration: Micros) {
         if self.nodes[node].process.is_some() {
             self.stop(node, 50 * MS);
-            self.later(length, FaultEvent::Start(node));
+            self.schedule_fault(duration, FaultEvent::Start(node));
         }
     }
 
     /// Takes one node at a time down for a long period.
-    fn away(&mut self) {
+    fn start_long_outage(&mut self) {
         if self.is_healing {
             return;
         }
-        let (away, grace) = (self.plan.away.clone(), self.plan.grace.unwrap_or(HOUR));
-        let mut length = self.env.random.pick(&away);
-        if length >= grace && !self.is_whole() {
+        let (durations, grace) = (self.plan.outage_durations.clone(), self.plan.grace.unwrap_or(HOUR));
+        let mut duration = self.env.random.pick(&durations);
+        if duration >= grace && !self.is_fully_replicated() {
             // If the node expired now, data that only it holds would be lost.
-            length = self.env.random.pick(&away).min(grace / 2);
+            duration = self.env.random.pick(&durations).min(grace / 2);
         }
         if self.nodes.iter().all(|node| node.process.is_some()) {
             let node = self.env.random.index(self.plan.nodes);
-            self.kill(node, length);
+            self.kill(node, duration);
         }
         let pause = self.env.random.within(grace / 8..grace);
-        self.later(length + pause, FaultEvent::Away);
+        self.schedule_fault(duration + pause, FaultEvent::LongOutage);
     }
 
-    fn storm(&mut self) {
+    fn restart_storm(&mut self) {
         for node in 0..self.plan.nodes {
             let delay = self.env.random.below(2 * SECOND);
-            let length = self.env.random.skewed(100 * MS..3 * SECOND);
-            self.later(delay, FaultEvent::Kill(node, length));
+            let duration = self.env.random.log_uniform(100 * MS..3 * SECOND);
+            self.schedule_fault(delay, FaultEvent::Kill(node, duration));
         }
     }
 
-    fn lose_power(&mut self, node: usize, length: Micros) {
+    fn lose_power(&mut self, node: usize, duration: Micros) {
         if self.nodes[node].process.is_some() {
             self.stop(node, 10 * SECOND);
             self.lose_rows(node);
-            self.later(length, FaultEvent::Start(node));
+            self.schedule_fault(duration, FaultEvent::Start(node));
         }
     }
 
-    fn lose_disk(&mut self, node: usize, length: Micros) {
+    fn lose_disk(&mut self, node: usize, duration: Micros) {
         self.stop(node, 10 * SECOND);
         self.lose_all_rows(node);
-        self.later(length, FaultEvent::Start(node));
+        self.schedule_fault(duration, FaultEvent::Start(node));
     }
 
-    pub(crate) fn pause(&mut self, node: usize, length: Micros) {
+    pub(crate) fn pause(&mut self, node: usize, duration: Micros) {
         if self.nodes[node].is_running() {
             self.nodes[node].is_paused = true;
-            self.later(length, FaultEvent::Resume(node));
+            self.schedule_fault(duration, FaultEvent::Resume(node));
         }
     }
 
-    fn jump(&mut self, node: usize, most: Micros, length: Micros) {
+    fn step_clock(&mut self, node: usize, offset_max: Micros, duration: Micros) {
         let now = self.env.queue.now();
-        let wanted = self.env.random.below(2 * most) as i64 - most as i64;
-        let change = wanted - self.nodes[node].clock.ahead(now);
-        if self.nodes[node].clock.ahead(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
+        let target_offset = self.env.random.below(2 * offset_max) as i64 - offset_max as i64;
+        let change = target_offset - self.nodes[node].clock.offset_us(now);
+        if self.nodes[node].clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS {
             // The jump may correct the clock, but peers still hold measurements of the wrong one.
-            self.clock_right_at[node] = Some(now);
+            self.clock_reset_at[node] = Some(now);
         }
         self.nodes[node].clock.jump(now, change);
-        self.later(length, FaultEvent::SetClock(node));
+        self.schedule_fault(duration, FaultEvent::ResetClock(node));
     }
 
     /// Starts a machine, unless it is running.
@@ -340,13 +340,13 @@ impl World {
         if !self.nodes[node].start(&mut self.env) {
             // The disk prevents startup, so retry until it has recovered.
             let delay = self.env.random.within(SECOND..3 * SECOND);
-            self.later(delay, FaultEvent::Start(node));
+            self.schedule_fault(delay, FaultEvent::Start(node));
         }
     }
 
-    fn mend_disk(&mut self, node: usize) {
-        self.nodes[node].disk.set_room(None);
-        self.nodes[node].disk_slowness = 1;
+    fn repair_disk(&mut self, node: usize) {
+        self.nodes[node].disk.set_free_bytes(None);
+        self.nodes[node].disk_slowdown = 1;
         if self.unsafe_disks.remove(&node) {
             // Data written before a failed sync may be lost, even if the OS still returns it.
             self.stop(node, 50 * MS);
@@ -354,14 +354,14 @@ impl World {
         } else if self.nodes[node].is_poisoned() {
             self.stop(node, 50 * MS);
         }
-        self.later(SECOND, FaultEvent::Start(node));
+        self.schedule_fault(SECOND, FaultEvent::Start(node));
     }
 
     /// Whether `node` may lose its unsynced data without violating the fsync policy's guarantee. Under
     /// `everysec`, a row is safe unless all nodes that acknowledged it lose it within the same second. So no
     /// other node may have lost rows since this node last synced, or be about to.
     fn may_lose_rows(&self, node: usize) -> bool {
-        if self.plan.grace.is_some() && !self.is_whole() {
+        if self.plan.grace.is_some() && !self.is_fully_replicated() {
             // A node that is down may expire, and its data is then discarded.
             return false;
         }
@@ -380,8 +380,8 @@ impl World {
         let now = self.env.queue.now();
         let is_wrong = |other: &&crate::node::Node| {
             other.index != node
-                && (other.clock.ahead(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS
-                    || self.clock_right_at[other.index].is_some_and(|at| at + CLOCK_FORGOTTEN_AFTER > now))
+                && (other.clock.offset_us(now).unsigned_abs() > CLOCK_DRIFT_MS_MAX * MS
+                    || self.clock_reset_at[other.index].is_some_and(|at| at + CLOCK_SUSPICION_TIME > now))
         };
         let wrong = self.nodes.iter().filter(is_wrong).count() + 1;
         2 * wrong < self.plan.nodes
@@ -400,20 +400,20 @@ impl World {
         let now = self.env.queue.now();
         for from in 0..self.plan.nodes {
             for to in 0..self.plan.nodes {
-                let crate::surroundings::Env { queue, random, network, .. } = &mut self.env;
+                let crate::environment::Env { queue, random, network, .. } = &mut self.env;
                 while network.is_blocked(from, to) {
                     network.unblock(queue, random, from, to);
                 }
             }
-            self.set_slowness(from, 1);
-            self.nodes[from].clock.set_right(now);
+            self.set_slowdown(from, 1);
+            self.nodes[from].clock.reset(now);
             self.resume(from);
-            self.mend_disk(from);
+            self.repair_disk(from);
         }
-        let crate::surroundings::Env { queue, random, network, .. } = &mut self.env;
+        let crate::environment::Env { queue, random, network, .. } = &mut self.env;
         network.thaw_all(queue, random);
-        self.env.network.weather.loss_per_mille = 0;
-        self.env.network.weather.refused_per_myriad = 0;
-        self.env.network.weather.tail_per_mille = 0;
+        self.env.network.network_conditions.loss_per_mille = 0;
+        self.env.network.network_conditions.queue_full_per_10k = 0;
+        self.env.network.network_conditions.tail_per_mille = 0;
     }
 }

@@ -7,33 +7,33 @@ use gyre_cluster::topology::Databases;
 use gyre_storage::Version;
 
 use crate::checkers::FLUSH_LEVEL;
+use crate::environment::Env;
 use crate::event::Event;
 use crate::network::WORKERS;
 use crate::node::Node;
 use crate::plan::FLUSHED_DATABASE;
-use crate::surroundings::Env;
 use crate::world::World;
 
 /// Distinguishes flushes from operations on keys.
 const FLUSH: u64 = 1 << 62;
 
 /// For each key, the newest version known to be on enough replicas that a flush must delete it.
-pub(crate) type Known = Vec<(usize, Version)>;
+pub(crate) type KnownVersions = Vec<(usize, Version)>;
 
 impl World {
     /// Starts a flush and schedules the next one.
-    pub(crate) fn flush_and_wait(&mut self) {
+    pub(crate) fn start_flush(&mut self) {
         let Some(gap) = self.plan.flush_gap.clone() else { return };
         let delay = self.env.random.within(gap);
         self.env.queue.after(delay, Event::Flush);
         let node = self.env.random.index(self.plan.nodes);
         let worker = self.env.random.index(WORKERS);
-        if self.is_resting || !self.nodes[node].is_running() {
+        if self.are_clients_stopped || !self.nodes[node].is_running() {
             return;
         }
         let tag = Tag(FLUSH | self.report.flushes);
         self.report.flushes += 1;
-        self.flushes.insert(tag.0, self.checkers.known(&self.plan.keys, FLUSHED_DATABASE));
+        self.flushes.insert(tag.0, self.checkers.known_versions(&self.plan.keys, FLUSHED_DATABASE));
         let (databases, level) = (Databases::one(FLUSHED_DATABASE), Level::strict(FLUSH_LEVEL));
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             core.flush(shell, now, tag, databases, level);
@@ -41,7 +41,7 @@ impl World {
     }
 
     /// Handles the end of a flush.
-    pub(crate) fn flushed(&mut self, tag: Tag, outcome: &Outcome) {
+    pub(crate) fn finish_flush(&mut self, tag: Tag, outcome: &Outcome) {
         let known = self.flushes.remove(&tag.0).unwrap_or_default();
         match outcome {
             Outcome::Written(_) => {
@@ -57,10 +57,15 @@ impl World {
 impl Node {
     /// Raises the flush version of `databases` in the node's topology document. Returns whether the document
     /// was persisted.
-    pub(crate) fn raise_horizons(&mut self, env: &mut Env, databases: Databases, version: Version) -> bool {
+    pub(crate) fn raise_flush_versions(
+        &mut self,
+        env: &mut Env,
+        databases: Databases,
+        version: Version,
+    ) -> bool {
         let Some(process) = &self.process else { return false };
         let mut topology = process.topology.clone();
-        topology.raise_horizons(databases, version);
+        topology.raise_flush_versions(databases, version);
         self.install(env, topology)
     }
 }

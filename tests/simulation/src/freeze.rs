@@ -5,23 +5,23 @@
 use std::fmt;
 
 use crate::fault::FaultEvent;
-use crate::history::{End, Operation};
-use crate::plan::Plan;
+use crate::history::{Operation, OperationStatus};
+use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
-use crate::report::Report;
-use crate::runner::Failure;
+use crate::report::SimulationReport;
+use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// When the first freeze begins.
 const FIRST_AT: Micros = 10 * SECOND;
 /// The duration of a freeze: too short for gossip to mark a node down.
-const LENGTH: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
+const DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 /// The fault-free time between two freezes.
 const GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
 /// The deadline for detecting a freeze. After it, operations that another node can serve must succeed.
-const NOTICED_WITHIN: Micros = SECOND;
+const DETECTION_TIME_MAX: Micros = SECOND;
 /// The deadline for a partitioned node to reconnect. Before it, the node may already receive requests as a primary.
-const BACK_WITHIN: Micros = 3 * SECOND;
+const RECONNECT_TIME_MAX: Micros = 3 * SECOND;
 
 /// A period in which a node or link was unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) struct Freeze {
     /// The frozen or partitioned node, whose own clients are affected too. `None` if only links were
     /// affected.
     node: Option<usize>,
-    begun_at: Micros,
+    started_at: Micros,
     ended_at: Micros,
 }
 
@@ -38,20 +38,20 @@ pub(crate) struct Freeze {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FreezeReport {
     /// The report of the whole run.
-    pub run: Report,
+    pub run: SimulationReport,
     /// The number of freezes.
     pub freezes: u64,
     /// The number of completed operations.
     pub done: u64,
     /// The number of failed operations that started within a second of a freeze.
-    pub failed_at_first: u64,
+    pub failed_initially: u64,
     /// The number of operations that failed just after a freeze ended.
-    pub failed_at_return: u64,
+    pub failed_after_thaw: u64,
     /// Descriptions of the operations that failed at any other time.
     pub failed_otherwise: Vec<String>,
     /// The highest latency of any operation, in microseconds. An operation that started before a freeze is
     /// measured from the start of the freeze.
-    pub longest: u64,
+    pub latency_us_max: u64,
 }
 
 /// Freezes one node or link after another in a cluster of `nodes` nodes for two simulated minutes, using
@@ -59,72 +59,73 @@ pub struct FreezeReport {
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation, such as a duplicated increment or a lost acknowledged one.
-pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, Failure> {
-    let mut world = World::new(Plan::freezing(seed, nodes));
+pub fn freeze(seed: u64, nodes: usize) -> Result<FreezeReport, SeedFailure> {
+    let mut world = World::new(RunPlan::for_freeze(seed, nodes));
     world.env.queue.after(FIRST_AT, crate::event::Event::Fault(FaultEvent::Freeze));
-    let run = world.run().map_err(|what| Failure { seed, what })?;
+    let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let mut report = FreezeReport { run, freezes: world.freezes.len() as u64, ..FreezeReport::default() };
-    let of_clients = world.history.all().iter().filter(|operation| operation.client.is_some());
-    of_clients.for_each(|operation| report.count(operation, &world.freezes));
+    let client_operations = world.history.all().iter().filter(|operation| operation.client.is_some());
+    client_operations.for_each(|operation| report.count(operation, &world.freezes));
     Ok(report)
 }
 
 impl World {
     /// Freezes a random node or link, and schedules the next freeze.
-    pub(crate) fn freeze_something(&mut self) {
+    pub(crate) fn inject_freeze(&mut self) {
         if self.is_healing {
             return;
         }
         let (now, node) = (self.env.queue.now(), self.env.random.index(self.plan.nodes));
-        let length = self.env.random.skewed(LENGTH);
+        let duration = self.env.random.log_uniform(DURATION);
         let others = (0..self.plan.nodes).filter(|&other| other != node);
-        let is_shared = match self.env.random.below(4) {
+        let affects_own_clients = match self.env.random.below(4) {
             0 => {
-                self.pause(node, length);
+                self.pause(node, duration);
                 true
             }
             1 => {
-                self.block(others.flat_map(|other| [(node, other), (other, node)]).collect(), length);
+                self.block(others.flat_map(|other| [(node, other), (other, node)]).collect(), duration);
                 true
             }
             2 => {
                 let other = (node + 1) % self.plan.nodes;
-                self.block(vec![(node, other), (other, node)], length);
+                self.block(vec![(node, other), (other, node)], duration);
                 false
             }
             _ => {
-                self.freeze_link(length);
+                self.freeze_link(duration);
                 false
             }
         };
-        let node = is_shared.then_some(node);
-        self.freezes.push(Freeze { node, begun_at: now, ended_at: now + length });
+        let node = affects_own_clients.then_some(node);
+        self.freezes.push(Freeze { node, started_at: now, ended_at: now + duration });
         let gap = self.env.random.within(GAP);
-        self.later(length + gap, FaultEvent::Freeze);
+        self.schedule_fault(duration + gap, FaultEvent::Freeze);
     }
 }
 
 impl FreezeReport {
     fn count(&mut self, operation: &Operation, freezes: &[Freeze]) {
-        let (Some(begun_at), Some(ended_at)) = (operation.begun_at, operation.ended_at) else { return };
+        let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else { return };
         // The last freeze that had started when the operation ended.
-        let last = freezes.iter().rev().find(|freeze| freeze.begun_at <= ended_at);
-        let suffers = last.is_some_and(|freeze| {
-            freeze.node == Some(operation.node) && begun_at <= freeze.ended_at + BACK_WITHIN
+        let last = freezes.iter().rev().find(|freeze| freeze.started_at <= ended_at);
+        let is_on_frozen_node = last.is_some_and(|freeze| {
+            freeze.node == Some(operation.node) && started_at <= freeze.ended_at + RECONNECT_TIME_MAX
         });
-        if suffers {
+        if is_on_frozen_node {
             return;
         }
         // Time spent waiting for a key lock before the freeze is not caused by the freeze.
-        let waits_since = last.map_or(begun_at, |freeze| begun_at.max(freeze.begun_at));
-        self.longest = self.longest.max(ended_at - waits_since);
-        let is_first = last.is_some_and(|freeze| begun_at <= freeze.begun_at + NOTICED_WITHIN);
-        let is_return =
-            last.is_some_and(|freeze| (freeze.ended_at..=freeze.ended_at + BACK_WITHIN).contains(&ended_at));
+        let waits_since = last.map_or(started_at, |freeze| started_at.max(freeze.started_at));
+        self.latency_us_max = self.latency_us_max.max(ended_at - waits_since);
+        let is_at_start = last.is_some_and(|freeze| started_at <= freeze.started_at + DETECTION_TIME_MAX);
+        let is_after_thaw = last.is_some_and(|freeze| {
+            (freeze.ended_at..=freeze.ended_at + RECONNECT_TIME_MAX).contains(&ended_at)
+        });
         match operation.end {
-            End::Done | End::Refused => self.done += 1,
-            _ if is_first => self.failed_at_first += 1,
-            _ if is_return => self.failed_at_return += 1,
+            OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
+            _ if is_at_start => self.failed_initially += 1,
+            _ if is_after_thaw => self.failed_after_thaw += 1,
             _ => self.failed_otherwise.push(format!("{operation} {last:?}")),
         }
     }
@@ -138,10 +139,10 @@ impl fmt::Display for FreezeReport {
              {} ms",
             self.freezes,
             self.done,
-            self.failed_at_first,
-            self.failed_at_return,
+            self.failed_initially,
+            self.failed_after_thaw,
             self.failed_otherwise.len(),
-            self.longest / MS
+            self.latency_us_max / MS
         )?;
         self.failed_otherwise.iter().try_for_each(|operation| writeln!(f, "{operation}"))?;
         write!(f, "{}", self.run)

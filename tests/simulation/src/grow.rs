@@ -3,15 +3,15 @@
 
 use std::fmt;
 
-use gyre_cluster::topology::{Order, Step};
+use gyre_cluster::topology::{Directive, TransitionPhase};
 
 use crate::event::Event;
 use crate::fault::FaultEvent;
 use crate::node::node_id;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use crate::queue::{MINUTE, Micros, SECOND};
-use crate::report::Report;
-use crate::runner::Failure;
+use crate::report::SimulationReport;
+use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// When the new nodes are ordered to join.
@@ -25,14 +25,14 @@ const STEP_TIME_MAX: Micros = 15 * MINUTE;
 #[derive(Clone, Debug, PartialEq)]
 pub struct GrowReport {
     /// The report of the whole run.
-    pub run: Report,
+    pub run: SimulationReport,
     /// How many nodes there were before, and how many joined.
     pub nodes: (usize, usize),
     /// Seconds from the join order until all nodes use the new ring, including the partition.
     pub seconds: u64,
     /// The mean traffic per node for the transition: Paxos messages, and bytes of topology documents.
-    pub decide_messages: f64,
-    pub document_bytes: f64,
+    pub paxos_messages: f64,
+    pub topology_bytes: f64,
     /// The mean gossip bytes that a node sent per second and per member.
     pub gossip_bytes: f64,
 }
@@ -41,18 +41,18 @@ pub struct GrowReport {
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation, or the ring does not change.
-pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
-    let mut world = World::new(Plan::growing(seed, nodes));
+pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, SeedFailure> {
+    let mut world = World::new(RunPlan::for_grow(seed, nodes));
     let owners = world.plan.owners;
-    let failure = |what| Failure { seed, what };
+    let failure = |message| SeedFailure { seed, message };
     world.run_until(JOIN_AT).map_err(failure)?;
     let before = world.env.network.sent;
     for member in owners..nodes {
-        world.order(0, |topology, at| {
-            topology.order(node_id(member), at, Order::Own { rack: None, vnodes: 8 });
+        world.request_ring_change(0, |topology, at| {
+            topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
         });
     }
-    world.run_until_ring(|step, _| step == Some(Step::Bridge)).map_err(failure)?;
+    world.run_until_ring(|step, _| step == Some(TransitionPhase::Bridge)).map_err(failure)?;
     world.env.queue.after(0, Event::Fault(FaultEvent::Split(SPLIT_FOR)));
     world.run_until_ring(|step, owners| step.is_none() && owners == nodes).map_err(failure)?;
     let duration = world.env.queue.now() - JOIN_AT;
@@ -63,8 +63,8 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
         run,
         nodes: (owners, nodes - owners),
         seconds: duration / SECOND,
-        decide_messages: mean(before.decide_messages, sent.decide_messages),
-        document_bytes: mean(before.document_bytes, sent.document_bytes),
+        paxos_messages: mean(before.paxos_messages, sent.paxos_messages),
+        topology_bytes: mean(before.topology_bytes, sent.topology_bytes),
         gossip_bytes: mean(before.gossip_bytes, sent.gossip_bytes)
             / (duration as f64 / SECOND as f64)
             / nodes as f64,
@@ -74,17 +74,20 @@ pub fn grow(seed: u64, nodes: usize) -> Result<GrowReport, Failure> {
 impl World {
     /// Runs until the predicate holds on every node. It receives the transition step and the number of ring
     /// owners.
-    fn run_until_ring(&mut self, is_there: impl Fn(Option<Step>, usize) -> bool) -> Result<(), String> {
+    fn run_until_ring(
+        &mut self,
+        is_reached: impl Fn(Option<TransitionPhase>, usize) -> bool,
+    ) -> Result<(), String> {
         let end = self.env.queue.now() + STEP_TIME_MAX;
         loop {
             let plans = self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.topology.plan));
             let mut states =
-                plans.map(|plan| (plan.change.as_ref().map(|change| change.step), plan.layout.owners.len()));
-            if states.all(|(step, owners)| is_there(step, owners)) {
+                plans.map(|plan| (plan.change.as_ref().map(|change| change.phase), plan.layout.owners.len()));
+            if states.all(|(step, owners)| is_reached(step, owners)) {
                 return Ok(());
             }
             if self.env.queue.now() > end {
-                return Err(self.what_changes().unwrap_or_default());
+                return Err(self.ring_transition_blocker().unwrap_or_default());
             }
             self.run_until(self.env.queue.now() + SECOND)?;
         }
@@ -93,15 +96,15 @@ impl World {
 
 impl fmt::Display for GrowReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let GrowReport { run, nodes, seconds, decide_messages, document_bytes, gossip_bytes } = self;
+        let GrowReport { run, nodes, seconds, paxos_messages, topology_bytes, gossip_bytes } = self;
         writeln!(
             f,
-            "{} nodes grew by {} in {seconds} s, including a partition of {} s; each node sent {decide_messages:.1} Paxos \
+            "{} nodes grew by {} in {seconds} s, including a partition of {} s; each node sent {paxos_messages:.1} Paxos \
              messages, {:.1} kB of topology documents, and {gossip_bytes:.1} bytes of gossip per member and second",
             nodes.0,
             nodes.1,
             SPLIT_FOR / SECOND,
-            document_bytes / 1e3,
+            topology_bytes / 1e3,
         )?;
         write!(f, "{run}")
     }

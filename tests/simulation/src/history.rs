@@ -7,12 +7,12 @@ use gyre_cluster::coordinator::Tag;
 use gyre_cluster::message::Levels;
 use gyre_storage::{KeyRef, Version};
 
-use crate::checkers::{ElementFloor, Floor, SiblingFloor};
+use crate::checkers::{ElementLowerBound, LowerBound, SiblingLowerBound};
 use crate::queue::{Micros, SECOND};
 
 /// The workload of a key, which determines its invariants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum KeyKind {
     /// Blind writes, deletions and reads.
     Register,
     /// Blind writes with an expiry, changes of the expiry, reads.
@@ -35,30 +35,30 @@ pub(crate) enum Kind {
     Mixed,
 }
 
-impl Kind {
-    pub(crate) const ALL: [Kind; 10] = [
-        Kind::Register,
-        Kind::Expiring,
-        Kind::Counter,
-        Kind::Log,
-        Kind::Lock,
-        Kind::String,
-        Kind::Siblings,
-        Kind::Set,
-        Kind::Queue,
-        Kind::Mixed,
+impl KeyKind {
+    pub(crate) const ALL: [KeyKind; 10] = [
+        KeyKind::Register,
+        KeyKind::Expiring,
+        KeyKind::Counter,
+        KeyKind::Log,
+        KeyKind::Lock,
+        KeyKind::String,
+        KeyKind::Siblings,
+        KeyKind::Set,
+        KeyKind::Queue,
+        KeyKind::Mixed,
     ];
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Key {
     pub(crate) name: Vec<u8>,
-    pub(crate) kind: Kind,
+    pub(crate) kind: KeyKind,
     pub(crate) db: u8,
 }
 
 impl Key {
-    pub(crate) fn new(index: usize, kind: Kind) -> Key {
+    pub(crate) fn new(index: usize, kind: KeyKind) -> Key {
         Key { name: format!("{kind:?}-{index}").to_lowercase().into_bytes(), kind, db: 0 }
     }
 
@@ -135,20 +135,20 @@ impl Action {
     }
 
     /// Whether it is a read-modify-write.
-    pub(crate) fn is_modify(self) -> bool {
+    pub(crate) fn is_rmw(self) -> bool {
         !self.is_read() && !matches!(self, Action::Set { .. } | Action::Delete)
     }
 }
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum OperationStatus {
     /// The operation has not ended yet.
     Pending,
     /// The operation succeeded.
     Done,
     /// A read-modify-write had no effect, because of the value that it read.
-    Refused,
+    NoEffect,
     /// Too few replicas were alive; nothing was sent.
     Unavailable,
     /// Too few replicas replied; the outcome is unknown.
@@ -171,9 +171,9 @@ pub(crate) struct Operation {
     pub(crate) action: Action,
     pub(crate) levels: Levels,
     /// When the node started the operation.
-    pub(crate) begun_at: Option<Micros>,
+    pub(crate) started_at: Option<Micros>,
     pub(crate) ended_at: Option<Micros>,
-    pub(crate) end: End,
+    pub(crate) end: OperationStatus,
     /// The expiry it sets, in Unix milliseconds.
     pub(crate) expiry_ms: Option<u64>,
     /// The version of the row it wrote, or saw.
@@ -181,18 +181,18 @@ pub(crate) struct Operation {
     /// The counter value that it observed.
     pub(crate) count: Option<i64>,
     /// The lower bound on what it must observe.
-    pub(crate) floor: Floor,
+    pub(crate) lower_bound: LowerBound,
     /// The previously acknowledged version that it must supersede, if it is a blind write.
     pub(crate) replaces: Version,
     /// This version and all older ones were flushed before it started, so it must not observe them.
     pub(crate) flushed: Version,
     /// The lower bound on the siblings that it must observe.
-    pub(crate) siblings: Option<Box<SiblingFloor>>,
+    pub(crate) siblings: Option<Box<SiblingLowerBound>>,
     /// The lower bound on the set or queue members that it must observe.
-    pub(crate) elements: Option<Box<ElementFloor>>,
+    pub(crate) elements: Option<Box<ElementLowerBound>>,
     /// Whether only the key's own replicas count toward its quorum, so that it overlaps with other such
     /// operations.
-    pub(crate) is_binding: bool,
+    pub(crate) has_strict_quorum: bool,
     /// Whether a replica of its key lost rows while it ran, so that its result guarantees nothing.
     pub(crate) is_tainted: bool,
     /// Whether the client has stopped waiting.
@@ -204,15 +204,15 @@ pub(crate) struct Operation {
 impl Operation {
     /// Marks that the operation may have used fallbacks, so it need not observe other operations or be
     /// observed by them.
-    pub(crate) fn unbind(&mut self) {
-        self.is_binding = false;
-        (self.floor, self.flushed) = (Floor::default(), Version::ZERO);
+    pub(crate) fn mark_sloppy(&mut self) {
+        self.has_strict_quorum = false;
+        (self.lower_bound, self.flushed) = (LowerBound::default(), Version::ZERO);
         (self.siblings, self.elements) = (None, None);
     }
 
     /// Whether later operations may rely on what this operation read or wrote.
-    pub(crate) fn is_promise(&self) -> bool {
-        self.is_binding && !self.is_tainted
+    pub(crate) fn is_guarantee(&self) -> bool {
+        self.has_strict_quorum && !self.is_tainted
     }
 }
 
@@ -221,7 +221,7 @@ impl Operation {
 pub(crate) struct History {
     operations: Vec<Operation>,
     /// The operations that have not ended.
-    unsettled: BTreeSet<u64>,
+    pending: BTreeSet<u64>,
 }
 
 impl History {
@@ -232,7 +232,7 @@ impl History {
 
     pub(crate) fn add(&mut self, operation: Operation) {
         debug_assert_eq!(operation.tag, self.next_tag(), "a tag is an index into the history");
-        self.unsettled.insert(operation.tag.0);
+        self.pending.insert(operation.tag.0);
         self.operations.push(operation);
     }
 
@@ -241,22 +241,22 @@ impl History {
     }
 
     /// Marks an operation as ended.
-    pub(crate) fn settle(&mut self, tag: Tag) {
-        self.unsettled.remove(&tag.0);
+    pub(crate) fn mark_ended(&mut self, tag: Tag) {
+        self.pending.remove(&tag.0);
     }
 
     /// The operations that have not ended.
-    pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Operation> {
-        self.unsettled.iter().map(|&tag| &self.operations[tag as usize])
+    pub(crate) fn pending(&self) -> impl Iterator<Item = &Operation> {
+        self.pending.iter().map(|&tag| &self.operations[tag as usize])
     }
 
     /// Taints the pending operations that a replica's data loss affects, which removes their lower bounds.
-    pub(crate) fn taint(&mut self, is_touched: impl Fn(&Operation) -> bool) {
-        for &tag in &self.unsettled {
+    pub(crate) fn taint(&mut self, is_affected: impl Fn(&Operation) -> bool) {
+        for &tag in &self.pending {
             let operation = &mut self.operations[tag as usize];
-            if is_touched(operation) {
+            if is_affected(operation) {
                 operation.is_tainted = true;
-                operation.floor = Floor::default();
+                operation.lower_bound = LowerBound::default();
                 operation.flushed = Version::ZERO;
                 (operation.siblings, operation.elements) = (None, None);
             }
@@ -303,7 +303,7 @@ impl fmt::Display for Operation {
         write!(
             f,
             "  {}..{} #{:<5} node {:<2} {:?} {}/{} {} → {:?} {:?} {}{}",
-            time(self.begun_at),
+            time(self.started_at),
             time(self.ended_at),
             self.tag.0,
             self.node,

@@ -7,26 +7,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use gyre_simulation::{
-    Failure, Mutation, Options, Report, crash, freeze, grow, replay_command, run_seed, run_seeds, split,
+    Mutation, SeedFailure, SimulationOptions, SimulationReport, crash, freeze, grow, replay_command,
+    run_seed, run_seeds, split,
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
                      [--mutation NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
 /// The number of seeds between two progress lines.
-const PROGRESS: u64 = 50;
+const PROGRESS_INTERVAL: u64 = 50;
 
 struct Arguments {
     seeds: std::ops::Range<u64>,
     threads: usize,
-    options: Options,
-    scene: Option<Scene>,
+    options: SimulationOptions,
+    scenario: Option<Scenario>,
     /// Whether to run all seeds, on one thread, instead of stopping at the first failure.
-    keeps_going: bool,
+    keep_going: bool,
 }
 
 /// A fixed fault scenario. The seed determines only its random details.
 #[derive(Clone, Copy, Debug)]
-enum Scene {
+enum Scenario {
     Split,
     Freeze,
     Crash,
@@ -36,37 +37,40 @@ enum Scene {
 fn main() -> ExitCode {
     let arguments = match parse(std::env::args().skip(1)) {
         Ok(arguments) => arguments,
-        Err(what) => {
-            eprintln!("{what}\n{USAGE}");
+        Err(message) => {
+            eprintln!("{message}\n{USAGE}");
             return ExitCode::from(2);
         }
     };
     let started = Instant::now();
     let finished = AtomicU64::new(0);
-    let done = |seed: u64, _: &Report| {
+    let on_success = |seed: u64, _: &SimulationReport| {
         let finished = finished.fetch_add(1, Ordering::Relaxed) + 1;
-        if finished.is_multiple_of(PROGRESS) {
+        if finished.is_multiple_of(PROGRESS_INTERVAL) {
             println!("{finished} seeds passed (most recently seed {seed}) in {:.0?}", started.elapsed());
         }
     };
-    let Arguments { seeds, threads, options, scene, keeps_going } = arguments;
-    if let Some(scene) = scene {
-        return run_each(seeds, keeps_going, |seed| {
-            play(scene, seed, options.nodes).map(|report| println!("{report}"))
+    let Arguments { seeds, threads, options, scenario, keep_going } = arguments;
+    if let Some(scenario) = scenario {
+        return run_each(seeds, keep_going, |seed| {
+            run_scenario(scenario, seed, options.nodes).map(|report| println!("{report}"))
         });
     }
-    if keeps_going {
-        return run_each(seeds, true, |seed| run_seed(seed, options).map(|report| done(seed, &report)));
+    if keep_going {
+        return run_each(seeds, true, |seed| run_seed(seed, options).map(|report| on_success(seed, &report)));
     }
-    match run_seeds(seeds, options, threads, done) {
+    match run_seeds(seeds, options, threads, on_success) {
         Ok(report) => {
             let minutes = started.elapsed().as_secs_f64() / 60.0;
             println!("{report}");
-            println!("{:.1} simulated hours per minute ({minutes:.2} minutes elapsed)", report.hours / minutes);
+            println!(
+                "{:.1} simulated hours per minute ({minutes:.2} minutes elapsed)",
+                report.hours / minutes
+            );
             ExitCode::SUCCESS
         }
         Err(failure) => {
-            eprintln!("seed {} failed: {}", failure.seed, failure.what);
+            eprintln!("seed {} failed: {}", failure.seed, failure.message);
             eprintln!("to reproduce: {}", replay_command(failure.seed, options));
             ExitCode::FAILURE
         }
@@ -76,15 +80,15 @@ fn main() -> ExitCode {
 /// Runs `seeds` in order and prints each failure. Stops at the first failure unless `--keep-going` was given.
 fn run_each(
     seeds: std::ops::Range<u64>,
-    keeps_going: bool,
-    run: impl Fn(u64) -> Result<(), Failure>,
+    keep_going: bool,
+    run: impl Fn(u64) -> Result<(), SeedFailure>,
 ) -> ExitCode {
     let mut failed = Vec::new();
     for seed in seeds {
         let Err(failure) = run(seed) else { continue };
-        eprintln!("seed {seed} failed: {}", failure.what);
+        eprintln!("seed {seed} failed: {}", failure.message);
         failed.push(seed);
-        if !keeps_going {
+        if !keep_going {
             break;
         }
     }
@@ -93,59 +97,60 @@ fn run_each(
 }
 
 /// Runs one seed of a scenario and returns its report as text.
-fn play(scene: Scene, seed: u64, nodes: Option<usize>) -> Result<String, Failure> {
-    match scene {
-        Scene::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
-        Scene::Freeze => freeze(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
-        Scene::Crash => crash(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
-        Scene::Grow => grow(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
+fn run_scenario(scenario: Scenario, seed: u64, nodes: Option<usize>) -> Result<String, SeedFailure> {
+    match scenario {
+        Scenario::Split => split(seed, nodes.unwrap_or(50)).map(|report| report.to_string()),
+        Scenario::Freeze => freeze(seed, nodes.unwrap_or(3)).map(|report| report.to_string()),
+        Scenario::Crash => crash(seed, nodes.unwrap_or(5)).map(|report| report.to_string()),
+        Scenario::Grow => grow(seed, nodes.unwrap_or(60)).map(|report| report.to_string()),
     }
 }
 
-fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
+fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let mut values = BTreeMap::new();
-    let mut words = words;
-    let (mut scene, mut is_purging, mut is_changing, mut is_tracking) = (None, false, false, false);
-    let (mut is_transacting, mut keeps_going) = (false, false);
-    while let Some(name) = words.next() {
+    let mut args = args;
+    let (mut scenario, mut has_tombstone_gc, mut has_ring_changes, mut has_client_caching) =
+        (None, false, false, false);
+    let (mut has_transactions, mut keep_going) = (false, false);
+    while let Some(name) = args.next() {
         match name.as_str() {
-            "--split" => scene = Some(Scene::Split),
-            "--freeze" => scene = Some(Scene::Freeze),
-            "--crash" => scene = Some(Scene::Crash),
-            "--grow" => scene = Some(Scene::Grow),
-            "--purge" => is_purging = true,
-            "--ring" => is_changing = true,
-            "--copies" => is_tracking = true,
-            "--transactions" => is_transacting = true,
-            "--keep-going" => keeps_going = true,
+            "--split" => scenario = Some(Scenario::Split),
+            "--freeze" => scenario = Some(Scenario::Freeze),
+            "--crash" => scenario = Some(Scenario::Crash),
+            "--grow" => scenario = Some(Scenario::Grow),
+            "--purge" => has_tombstone_gc = true,
+            "--ring" => has_ring_changes = true,
+            "--copies" => has_client_caching = true,
+            "--transactions" => has_transactions = true,
+            "--keep-going" => keep_going = true,
             "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--mutation"
             | "--trace" => {
-                let value = words.next().ok_or_else(|| format!("{name} needs a value"))?;
+                let value = args.next().ok_or_else(|| format!("{name} needs a value"))?;
                 values.insert(name, value);
             }
             _ => return Err(format!("unknown option {name}")),
         }
     }
-    let seed: Option<u64> = number(&values, "--seed")?;
-    let from: u64 = number(&values, "--from")?.unwrap_or(0);
-    let count: u64 = number(&values, "--seeds")?.unwrap_or(200);
+    let seed: Option<u64> = parse_option(&values, "--seed")?;
+    let from: u64 = parse_option(&values, "--from")?.unwrap_or(0);
+    let count: u64 = parse_option(&values, "--seeds")?.unwrap_or(200);
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let options = Options {
-        nodes: number(&values, "--nodes")?,
-        hours: number(&values, "--hours")?,
-        mutation: number::<Mutation>(&values, "--mutation")?,
-        is_purging,
-        is_changing,
-        is_tracking,
-        is_transacting,
+    let options = SimulationOptions {
+        nodes: parse_option(&values, "--nodes")?,
+        hours: parse_option(&values, "--hours")?,
+        mutation: parse_option::<Mutation>(&values, "--mutation")?,
+        has_tombstone_gc,
+        has_ring_changes,
+        has_client_caching,
+        has_transactions,
         trace: values.get("--trace").map(|text| period(text)).transpose()?,
     };
     Ok(Arguments {
         seeds: seed.map_or(from..from + count, |seed| seed..seed + 1),
-        threads: number(&values, "--threads")?.unwrap_or(cores),
+        threads: parse_option(&values, "--threads")?.unwrap_or(cores),
         options,
-        scene,
-        keeps_going,
+        scenario,
+        keep_going,
     })
 }
 
@@ -155,7 +160,7 @@ fn period(text: &str) -> Result<(f64, f64), String> {
     bounds.ok_or_else(|| format!("--trace {text}: expected FROM-TO, in seconds"))
 }
 
-fn number<T: FromStr>(values: &BTreeMap<String, String>, name: &str) -> Result<Option<T>, String>
+fn parse_option<T: FromStr>(values: &BTreeMap<String, String>, name: &str) -> Result<Option<T>, String>
 where
     T::Err: std::fmt::Display,
 {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 
 use gyre_cluster::level::Consistency;
-use gyre_cluster::modify::context::CausalContext;
+use gyre_cluster::rmw::context::CausalContext;
 use gyre_storage::siblings::Dot;
 use gyre_storage::{Hlc, KeyRef, Record};
 
@@ -32,11 +32,11 @@ pub enum Mutation {
     /// A hint is removed when its record is sent, instead of when the target acknowledges it.
     HintDroppedEarly,
     /// A node assigns timestamps from its own wall clock, regardless of its peers' clocks.
-    OwnClockBelieved,
+    OwnClockTrusted,
     /// A starting process does not resume from its durable clock mark.
     ClockMarkForgotten,
     /// The expiry sweeper deletes expired keys by creating new tombstones with its own versions.
-    SweptAnew,
+    SweepAssignsVersions,
     /// The Merkle trees of some slots omit all keys.
     TreeMissesLeaf,
     /// A node loses the dirty marks of its Merkle tree segments when its process is killed.
@@ -56,28 +56,28 @@ pub enum Mutation {
     /// Tombstone GC removes only the tombstone, and leaves the older rows.
     TombstonePurgedAlone,
     /// Replicas agree on GC watermarks without the replicas that are down.
-    HorizonNotAgreed,
+    WatermarkNotAgreed,
     /// An expired member rejoins with its old data.
-    LapsedKept,
+    ExpiredMemberKeepsData,
     /// Replicas do not report that a row they store is superseded.
-    OvertakenIgnored,
+    SupersededIgnored,
     /// A replica accepts the row of a read-modify-write without the compare-and-set check.
-    ApartIgnored,
+    CasConflictIgnored,
     /// The primary of a read-modify-write stores its row before any other replica has accepted it.
-    LeaderFirst,
+    PrimaryFirst,
     /// A blind write is not notified when a read-modify-write with a later version may have missed it.
-    ChangeUnmarked,
+    RmwUnmarked,
     /// After a primary failover, replicas still accept the former primary's write.
-    TakenOverAccepted,
+    OldPrimaryAccepted,
     /// After a primary failover, the new primary executes the read-modify-write even if it was already
     /// applied.
-    TakenOverDone,
+    FailoverRunsTwice,
     /// Key locks provide no mutual exclusion.
     KeysUnlocked,
     /// During a ring transition, requests go only to the old owners.
     BridgeIgnored,
     /// Writes delivered by a repair or a hint do not invalidate client-side cache entries.
-    RepairUntold,
+    RepairSkipsInvalidation,
     /// The primary of a read-modify-write on a collection does not wait for another replica to accept it.
     AcceptanceAssumed,
     /// Participants prepare a transaction without validating its reads.
@@ -115,9 +115,9 @@ impl Mutation {
         Mutation::QuorumOffByOne,
         Mutation::HintLostInCrash,
         Mutation::HintDroppedEarly,
-        Mutation::OwnClockBelieved,
+        Mutation::OwnClockTrusted,
         Mutation::ClockMarkForgotten,
-        Mutation::SweptAnew,
+        Mutation::SweepAssignsVersions,
         Mutation::TreeMissesLeaf,
         Mutation::DirtyMarkLost,
         Mutation::ActorReused,
@@ -127,17 +127,17 @@ impl Mutation {
         Mutation::DeadlineIgnored,
         Mutation::PurgedByAge,
         Mutation::TombstonePurgedAlone,
-        Mutation::HorizonNotAgreed,
-        Mutation::LapsedKept,
-        Mutation::OvertakenIgnored,
-        Mutation::ApartIgnored,
-        Mutation::LeaderFirst,
-        Mutation::ChangeUnmarked,
-        Mutation::TakenOverAccepted,
-        Mutation::TakenOverDone,
+        Mutation::WatermarkNotAgreed,
+        Mutation::ExpiredMemberKeepsData,
+        Mutation::SupersededIgnored,
+        Mutation::CasConflictIgnored,
+        Mutation::PrimaryFirst,
+        Mutation::RmwUnmarked,
+        Mutation::OldPrimaryAccepted,
+        Mutation::FailoverRunsTwice,
         Mutation::KeysUnlocked,
         Mutation::BridgeIgnored,
-        Mutation::RepairUntold,
+        Mutation::RepairSkipsInvalidation,
         Mutation::AcceptanceAssumed,
         Mutation::ValidationSkipped,
         Mutation::CoordinatorFirst,
@@ -163,9 +163,9 @@ impl Mutation {
             Mutation::QuorumOffByOne => "quorum-off-by-one",
             Mutation::HintLostInCrash => "hint-lost-in-crash",
             Mutation::HintDroppedEarly => "hint-dropped-early",
-            Mutation::OwnClockBelieved => "own-clock-trusted",
+            Mutation::OwnClockTrusted => "own-clock-trusted",
             Mutation::ClockMarkForgotten => "clock-mark-forgotten",
-            Mutation::SweptAnew => "sweep-assigns-versions",
+            Mutation::SweepAssignsVersions => "sweep-assigns-versions",
             Mutation::TreeMissesLeaf => "tree-misses-leaf",
             Mutation::DirtyMarkLost => "dirty-mark-lost",
             Mutation::ActorReused => "actor-reused",
@@ -175,17 +175,17 @@ impl Mutation {
             Mutation::DeadlineIgnored => "deadline-ignored",
             Mutation::PurgedByAge => "purged-by-age",
             Mutation::TombstonePurgedAlone => "tombstone-purged-alone",
-            Mutation::HorizonNotAgreed => "watermark-not-agreed",
-            Mutation::LapsedKept => "expired-member-keeps-data",
-            Mutation::OvertakenIgnored => "superseded-ignored",
-            Mutation::ApartIgnored => "cas-conflict-ignored",
-            Mutation::LeaderFirst => "primary-first",
-            Mutation::ChangeUnmarked => "rmw-unmarked",
-            Mutation::TakenOverAccepted => "old-primary-accepted",
-            Mutation::TakenOverDone => "failover-runs-twice",
+            Mutation::WatermarkNotAgreed => "watermark-not-agreed",
+            Mutation::ExpiredMemberKeepsData => "expired-member-keeps-data",
+            Mutation::SupersededIgnored => "superseded-ignored",
+            Mutation::CasConflictIgnored => "cas-conflict-ignored",
+            Mutation::PrimaryFirst => "primary-first",
+            Mutation::RmwUnmarked => "rmw-unmarked",
+            Mutation::OldPrimaryAccepted => "old-primary-accepted",
+            Mutation::FailoverRunsTwice => "failover-runs-twice",
             Mutation::KeysUnlocked => "keys-unlocked",
             Mutation::BridgeIgnored => "bridge-ignored",
-            Mutation::RepairUntold => "repair-skips-invalidation",
+            Mutation::RepairSkipsInvalidation => "repair-skips-invalidation",
             Mutation::AcceptanceAssumed => "acceptance-assumed",
             Mutation::ValidationSkipped => "validation-skipped",
             Mutation::CoordinatorFirst => "coordinator-first",
@@ -209,7 +209,7 @@ impl Mutation {
             Some(Mutation::ContextTooWide) => {
                 let mut wider = context.clone();
                 for dot in context.seen.iter() {
-                    wider.seen.see(Dot { event: dot.event.saturating_add(WIDER), ..dot });
+                    wider.seen.observe(Dot { event: dot.event.saturating_add(WIDER), ..dot });
                 }
                 wider
             }
@@ -248,7 +248,7 @@ pub(crate) enum Distortion {
     /// Reads return the record that was read first, by key.
     Stale(BTreeMap<Vec<u8>, Record>),
     /// Reads are unaffected, but tombstone GC leaves behind these last values, by key.
-    Kept(BTreeMap<Vec<u8>, Record>),
+    Unpurged(BTreeMap<Vec<u8>, Record>),
 }
 
 impl Distortion {
@@ -256,25 +256,25 @@ impl Distortion {
         match mutation {
             Some(Mutation::ArrivalOrder) => Distortion::Arrived(BTreeMap::new()),
             Some(Mutation::StaleCache) => Distortion::Stale(BTreeMap::new()),
-            Some(Mutation::TombstonePurgedAlone) => Distortion::Kept(BTreeMap::new()),
+            Some(Mutation::TombstonePurgedAlone) => Distortion::Unpurged(BTreeMap::new()),
             _ => Distortion::None,
         }
     }
 
     /// Whether [`Distortion::committed`] needs the rows.
     pub(crate) fn wants_rows(&self) -> bool {
-        matches!(self, Distortion::Arrived(_) | Distortion::Kept(_))
+        matches!(self, Distortion::Arrived(_) | Distortion::Unpurged(_))
     }
 
     /// Records committed rows.
     pub(crate) fn committed(&mut self, rows: Vec<(Vec<u8>, Record)>) {
         match self {
             Distortion::Arrived(arrived) => arrived.extend(rows),
-            Distortion::Kept(kept) => {
+            Distortion::Unpurged(old_values) => {
                 let is_value = |record: &Record| {
                     record.register().is_some_and(|r| r.value.is_some() && r.expiry.is_none())
                 };
-                kept.extend(rows.into_iter().filter(|(_, record)| is_value(record)));
+                old_values.extend(rows.into_iter().filter(|(_, record)| is_value(record)));
             }
             _ => {}
         }
@@ -283,7 +283,7 @@ impl Distortion {
     /// The result of a read of `key` when the store holds `record`.
     pub(crate) fn read(&mut self, key: KeyRef<'_>, record: Record) -> Record {
         match self {
-            Distortion::None | Distortion::Kept(_) => record,
+            Distortion::None | Distortion::Unpurged(_) => record,
             Distortion::Arrived(arrived) => arrived.get(key.key).cloned().unwrap_or(record),
             Distortion::Stale(snapshots) => snapshots.entry(key.key.to_vec()).or_insert(record).clone(),
         }
@@ -292,25 +292,25 @@ impl Distortion {
 
 impl Mutation {
     /// Whether the bug appears only with tombstone GC.
-    pub const fn is_of_purging(self) -> bool {
+    pub const fn needs_tombstone_gc(self) -> bool {
         matches!(
             self,
             Mutation::PurgedByAge
                 | Mutation::TombstonePurgedAlone
-                | Mutation::HorizonNotAgreed
-                | Mutation::LapsedKept
+                | Mutation::WatermarkNotAgreed
+                | Mutation::ExpiredMemberKeepsData
         )
     }
 
     /// Whether the bug appears only during ring transitions.
     #[must_use]
-    pub const fn is_of_the_ring(self) -> bool {
+    pub const fn needs_ring_changes(self) -> bool {
         matches!(self, Mutation::BridgeIgnored)
     }
 
     /// Whether the bug appears only in transactions.
     #[must_use]
-    pub const fn is_of_transactions(self) -> bool {
+    pub const fn needs_transactions(self) -> bool {
         matches!(
             self,
             Mutation::ValidationSkipped
@@ -328,7 +328,7 @@ impl Mutation {
 
     /// Whether the bug appears only with client-side caching.
     #[must_use]
-    pub const fn is_of_copies(self) -> bool {
-        matches!(self, Mutation::RepairUntold)
+    pub const fn needs_client_caching(self) -> bool {
+        matches!(self, Mutation::RepairSkipsInvalidation)
     }
 }

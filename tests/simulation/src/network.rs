@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 
 use gyre_cluster::coordinator::LinkId;
 use gyre_cluster::message::{Message, RequestId};
-use gyre_cluster::pulse::Pulse;
+use gyre_cluster::stall::StallDetector;
 use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::Hlc;
 
@@ -26,9 +26,9 @@ use crate::random::Random;
 pub(crate) const WORKERS: usize = 2;
 
 /// The range of timeouts after which the owner closes a stalled link.
-const GIVE_UP: std::ops::Range<Micros> = SECOND..15 * SECOND;
+const STALL_TIMEOUT: std::ops::Range<Micros> = SECOND..15 * SECOND;
 /// The range of delays before an owner reconnects after a failure.
-const REDIAL: std::ops::Range<Micros> = 50 * MS..SECOND;
+const REDIAL_DELAY: std::ops::Range<Micros> = 50 * MS..SECOND;
 /// The initial TCP retransmission timeout, which doubles on each retry.
 const RETRANSMIT: Micros = 200 * MS;
 const RETRANSMITS_MAX: u32 = 5;
@@ -37,7 +37,7 @@ const DELAY_MAX: Micros = 8 * SECOND;
 
 /// A worker of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct WorkerAt {
+pub(crate) struct WorkerAddress {
     pub(crate) node: usize,
     pub(crate) worker: usize,
 }
@@ -47,14 +47,14 @@ pub(crate) struct WorkerAt {
 pub(crate) struct LinkIndex(pub(crate) u32);
 
 impl LinkIndex {
-    pub(crate) fn of(owner: WorkerAt, peer: usize, nodes: usize) -> LinkIndex {
+    pub(crate) fn of(owner: WorkerAddress, peer: usize, nodes: usize) -> LinkIndex {
         LinkIndex(((owner.node * WORKERS + owner.worker) * nodes + peer) as u32)
     }
 
     /// The worker that sends requests on this link.
-    pub(crate) fn owner(self, nodes: usize) -> WorkerAt {
+    pub(crate) fn owner(self, nodes: usize) -> WorkerAddress {
         let at = self.0 as usize / nodes;
-        WorkerAt { node: at / WORKERS, worker: at % WORKERS }
+        WorkerAddress { node: at / WORKERS, worker: at % WORKERS }
     }
 
     /// The node that replies on this link.
@@ -69,28 +69,28 @@ pub(crate) struct Packet {
     pub(crate) link: LinkIndex,
     pub(crate) connection: u32,
     /// Whether the packet travels from the peer to the owner.
-    pub(crate) is_answer: bool,
+    pub(crate) is_response: bool,
     pub(crate) bytes: Vec<u8>,
     pub(crate) clock: Hlc,
     /// Whether the packet is a duplicate, which is delivered late and outside the link's order.
-    pub(crate) is_repeated: bool,
+    pub(crate) is_duplicate: bool,
 }
 
 impl Packet {
     pub(crate) fn receiver(&self, nodes: usize) -> usize {
-        if self.is_answer { self.link.owner(nodes).node } else { self.link.peer(nodes) }
+        if self.is_response { self.link.owner(nodes).node } else { self.link.peer(nodes) }
     }
 
     /// The sender and the receiver.
     pub(crate) fn direction(&self, nodes: usize) -> (usize, usize) {
         let (owner, peer) = (self.link.owner(nodes).node, self.link.peer(nodes));
-        if self.is_answer { (peer, owner) } else { (owner, peer) }
+        if self.is_response { (peer, owner) } else { (owner, peer) }
     }
 }
 
 /// The latency and loss parameters of the network.
 #[derive(Clone, Debug)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkConditions {
     /// The minimum latency of a message.
     pub(crate) latency: Micros,
     /// The maximum random delay added to a typical message.
@@ -102,18 +102,18 @@ pub(crate) struct Weather {
     /// The number of packets per thousand that must be retransmitted.
     pub(crate) loss_per_mille: u64,
     /// The number of messages per thousand that are duplicated later.
-    pub(crate) repeats_per_mille: u64,
+    pub(crate) duplicates_per_mille: u64,
     /// The number of messages per ten thousand that find the send queue full.
-    pub(crate) refused_per_myriad: u64,
+    pub(crate) queue_full_per_10k: u64,
 }
 
 #[derive(Default)]
 struct Link {
     /// The connection number, or 0 while the link is down.
     connection: u32,
-    there: Direction,
-    back: Direction,
-    pulse: Pulse,
+    outbound: Direction,
+    inbound: Direction,
+    liveness: StallDetector,
     /// Whether this connection is stalled, independently of the others between the same nodes.
     is_frozen: bool,
 }
@@ -129,17 +129,17 @@ struct Direction {
 
 /// The control-plane traffic of all nodes.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Sent {
-    pub(crate) decide_messages: u64,
-    pub(crate) document_bytes: u64,
+pub(crate) struct ControlTraffic {
+    pub(crate) paxos_messages: u64,
+    pub(crate) topology_bytes: u64,
     pub(crate) gossip_bytes: u64,
 }
 
-impl Sent {
+impl ControlTraffic {
     fn count(&mut self, message: &Message<'_>) {
         match message {
-            Message::Decide { .. } => self.decide_messages += 1,
-            Message::Topology { bytes } => self.document_bytes += bytes.len() as u64,
+            Message::RingPaxos { .. } => self.paxos_messages += 1,
+            Message::Topology { bytes } => self.topology_bytes += bytes.len() as u64,
             Message::Gossip { bytes } => self.gossip_bytes += bytes.len() as u64,
             _ => {}
         }
@@ -148,27 +148,27 @@ impl Sent {
 
 /// All links and their current faults.
 pub(crate) struct Network {
-    pub(crate) sent: Sent,
+    pub(crate) sent: ControlTraffic,
     pub(crate) nodes: usize,
-    pub(crate) weather: Weather,
+    pub(crate) network_conditions: NetworkConditions,
     links: Vec<Link>,
     connections: u32,
     /// The number of active blocks on each direction, indexed by `from * nodes + to`.
     blocks: Vec<u16>,
     /// The latency multiplier of each direction.
-    slowness: Vec<u16>,
+    slowdown: Vec<u16>,
 }
 
 impl Network {
-    pub(crate) fn new(nodes: usize, weather: Weather) -> Network {
+    pub(crate) fn new(nodes: usize, network_conditions: NetworkConditions) -> Network {
         Network {
-            sent: Sent::default(),
+            sent: ControlTraffic::default(),
             nodes,
-            weather,
+            network_conditions,
             links: std::iter::repeat_with(Link::default).take(nodes * WORKERS * nodes).collect(),
             connections: 0,
             blocks: vec![0; nodes * nodes],
-            slowness: vec![1; nodes * nodes],
+            slowdown: vec![1; nodes * nodes],
         }
     }
 
@@ -177,27 +177,27 @@ impl Network {
         &mut self,
         queue: &mut Queue<Event>,
         random: &mut Random,
-        from: WorkerAt,
+        from: WorkerAddress,
         to: usize,
         message: &Message<'_>,
         clock: Hlc,
     ) -> bool {
         let link = LinkIndex::of(from, to, self.nodes);
         let connection = self.links[link.0 as usize].connection;
-        if connection == 0 || random.below(10_000) < self.weather.refused_per_myriad {
+        if connection == 0 || random.below(10_000) < self.network_conditions.queue_full_per_10k {
             return false;
         }
         self.sent.count(message);
         // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one. A rejected
         // compare-and-set is a promise that the row was not stored, which a second copy would break.
-        let may_repeat = match message {
+        let may_duplicate = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
-            Message::Modify { .. } | Message::Change { .. } => false,
-            Message::KeepHint { .. } | Message::Prepare { .. } => false,
+            Message::Rmw { .. } | Message::Cas { .. } => false,
+            Message::StoreHint { .. } | Message::Prepare { .. } => false,
             _ => true,
         };
         let packet = packet(link, connection, false, message, clock);
-        self.post(queue, random, packet, may_repeat);
+        self.post(queue, random, packet, may_duplicate);
         true
     }
 
@@ -213,38 +213,38 @@ impl Network {
         clock: Hlc,
     ) {
         let (link, connection) = unpack(link);
-        let is_gone = self.links[link.0 as usize].connection != connection;
-        if is_gone || random.below(10_000) < self.weather.refused_per_myriad {
+        let is_closed = self.links[link.0 as usize].connection != connection;
+        if is_closed || random.below(10_000) < self.network_conditions.queue_full_per_10k {
             return;
         }
-        let is_answer = link.owner(self.nodes).node != from;
-        self.post(queue, random, packet(link, connection, is_answer, message, clock), true);
+        let is_response = link.owner(self.nodes).node != from;
+        self.post(queue, random, packet(link, connection, is_response, message, clock), true);
     }
 
     /// Planted bug: delivers a forged acknowledgment from `to` to `from`.
-    pub(crate) fn pretend_answer(
+    pub(crate) fn forge_response(
         &mut self,
         queue: &mut Queue<Event>,
         random: &mut Random,
-        from: WorkerAt,
+        from: WorkerAddress,
         to: usize,
         request: RequestId,
         clock: Hlc,
     ) -> bool {
         let link = LinkIndex::of(from, to, self.nodes);
         let connection = self.links[link.0 as usize].connection;
-        let answer = Message::Applied { request };
+        let response = Message::Applied { request };
         if connection != 0 {
-            self.post(queue, random, packet(link, connection, true, &answer, clock), false);
+            self.post(queue, random, packet(link, connection, true, &response, clock), false);
         }
         connection != 0
     }
 
-    fn post(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet, may_repeat: bool) {
+    fn post(&mut self, queue: &mut Queue<Event>, random: &mut Random, packet: Packet, may_duplicate: bool) {
         let (from, to) = packet.direction(self.nodes);
-        if may_repeat && random.chance(self.weather.repeats_per_mille) {
-            let delay = self.delay(random, from, to) + random.skewed(MS..5 * SECOND);
-            queue.after(delay, Event::Packet(Packet { is_repeated: true, ..packet.clone() }));
+        if may_duplicate && random.chance(self.network_conditions.duplicates_per_mille) {
+            let delay = self.delay(random, from, to) + random.log_uniform(MS..5 * SECOND);
+            queue.after(delay, Event::Packet(Packet { is_duplicate: true, ..packet.clone() }));
         }
         let delay = self.delay(random, from, to);
         self.schedule(queue, random, packet, delay);
@@ -266,25 +266,25 @@ impl Network {
         let direction = self.direction_mut(&packet);
         if direction.stalled.is_empty() {
             direction.stalled_since = now;
-            queue.after(random.within(GIVE_UP), Event::LinkTimeout { link, connection });
+            queue.after(random.within(STALL_TIMEOUT), Event::LinkTimeout { link, connection });
         }
         direction.stalled.push_back(packet);
     }
 
     fn direction_mut(&mut self, packet: &Packet) -> &mut Direction {
         let link = &mut self.links[packet.link.0 as usize];
-        if packet.is_answer { &mut link.back } else { &mut link.there }
+        if packet.is_response { &mut link.inbound } else { &mut link.outbound }
     }
 
     fn delay(&self, random: &mut Random, from: usize, to: usize) -> Micros {
-        let weather = &self.weather;
-        let mut delay = weather.latency + random.below(weather.jitter);
-        if random.chance(weather.tail_per_mille) {
-            delay += random.below(weather.tail);
+        let network_conditions = &self.network_conditions;
+        let mut delay = network_conditions.latency + random.below(network_conditions.jitter);
+        if random.chance(network_conditions.tail_per_mille) {
+            delay += random.below(network_conditions.tail);
         }
-        delay *= u64::from(self.slowness[from * self.nodes + to]);
+        delay *= u64::from(self.slowdown[from * self.nodes + to]);
         let mut retransmits = 0;
-        while retransmits < RETRANSMITS_MAX && random.chance(weather.loss_per_mille) {
+        while retransmits < RETRANSMITS_MAX && random.chance(network_conditions.loss_per_mille) {
             delay += RETRANSMIT << retransmits;
             retransmits += 1;
         }
@@ -292,7 +292,7 @@ impl Network {
     }
 
     /// Returns an arriving packet if it can be delivered. A packet that meets a block is queued.
-    pub(crate) fn arrives(
+    pub(crate) fn try_deliver(
         &mut self,
         queue: &mut Queue<Event>,
         random: &mut Random,
@@ -304,15 +304,15 @@ impl Network {
         if !self.is_stuck(&packet) {
             return Some(packet);
         }
-        if !packet.is_repeated {
+        if !packet.is_duplicate {
             self.stall(queue, random, packet);
         }
         None
     }
 
     /// The owner's liveness state for the peer of a link.
-    pub(crate) fn pulse(&mut self, link: LinkIndex) -> &mut Pulse {
-        &mut self.links[link.0 as usize].pulse
+    pub(crate) fn liveness(&mut self, link: LinkIndex) -> &mut StallDetector {
+        &mut self.links[link.0 as usize].liveness
     }
 
     /// The link ID that the receiver of a request uses to reply.
@@ -348,7 +348,7 @@ impl Network {
     pub(crate) fn thaw(&mut self, queue: &mut Queue<Event>, random: &mut Random, link: LinkIndex) {
         let link = &mut self.links[link.0 as usize];
         link.is_frozen = false;
-        let waiting = [std::mem::take(&mut link.there.stalled), std::mem::take(&mut link.back.stalled)];
+        let waiting = [std::mem::take(&mut link.outbound.stalled), std::mem::take(&mut link.inbound.stalled)];
         self.release(queue, random, waiting);
     }
 
@@ -372,11 +372,11 @@ impl Network {
             return;
         }
         for worker in 0..WORKERS {
-            let asked = LinkIndex::of(WorkerAt { node: from, worker }, to, self.nodes);
-            let answered = LinkIndex::of(WorkerAt { node: to, worker }, from, self.nodes);
+            let request_link = LinkIndex::of(WorkerAddress { node: from, worker }, to, self.nodes);
+            let response_link = LinkIndex::of(WorkerAddress { node: to, worker }, from, self.nodes);
             let waiting = [
-                std::mem::take(&mut self.links[asked.0 as usize].there.stalled),
-                std::mem::take(&mut self.links[answered.0 as usize].back.stalled),
+                std::mem::take(&mut self.links[request_link.0 as usize].outbound.stalled),
+                std::mem::take(&mut self.links[response_link.0 as usize].inbound.stalled),
             ];
             self.release(queue, random, waiting);
         }
@@ -393,14 +393,15 @@ impl Network {
     }
 
     /// Makes messages from `from` to `to` slower by the given factor.
-    pub(crate) fn set_slowness(&mut self, from: usize, to: usize, times: u16) {
-        self.slowness[from * self.nodes + to] = times;
+    pub(crate) fn set_slowdown(&mut self, from: usize, to: usize, factor: u16) {
+        self.slowdown[from * self.nodes + to] = factor;
     }
 
     /// Whether `connection` has undelivered packets, so that its owner should close it.
     pub(crate) fn is_stalled(&self, link: LinkIndex, connection: u32) -> bool {
         let link = &self.links[link.0 as usize];
-        link.connection == connection && !(link.there.stalled.is_empty() && link.back.stalled.is_empty())
+        link.connection == connection
+            && !(link.outbound.stalled.is_empty() && link.inbound.stalled.is_empty())
     }
 
     /// Opens a link. Returns `false` if it is already open or the peer is unreachable.
@@ -422,14 +423,15 @@ impl Network {
     /// Whether every worker of `owner` has a link to `peer`, or none has.
     pub(crate) fn is_linked_evenly(&self, owner: usize, peer: usize) -> bool {
         let has_link =
-            |worker| self.is_open(LinkIndex::of(WorkerAt { node: owner, worker }, peer, self.nodes));
+            |worker| self.is_open(LinkIndex::of(WorkerAddress { node: owner, worker }, peer, self.nodes));
         owner == peer || (1..WORKERS).all(|worker| has_link(worker) == has_link(0))
     }
 
     /// Whether every worker of `owner` has a link to `peer`.
     pub(crate) fn is_linked(&self, owner: usize, peer: usize) -> bool {
-        (0..WORKERS)
-            .all(|worker| self.is_open(LinkIndex::of(WorkerAt { node: owner, worker }, peer, self.nodes)))
+        (0..WORKERS).all(|worker| {
+            self.is_open(LinkIndex::of(WorkerAddress { node: owner, worker }, peer, self.nodes))
+        })
     }
 
     /// Closes a link if its connection is still `connection`. Messages in flight are lost, and the owner
@@ -445,20 +447,20 @@ impl Network {
             return false;
         }
         self.links[link.0 as usize] = Link::default();
-        queue.after(random.within(REDIAL), Event::Dial { link });
+        queue.after(random.within(REDIAL_DELAY), Event::Dial { link });
         true
     }
 
     /// Schedules another connection attempt.
     pub(crate) fn redial(&self, queue: &mut Queue<Event>, random: &mut Random, link: LinkIndex) {
-        queue.after(random.within(REDIAL), Event::Dial { link });
+        queue.after(random.within(REDIAL_DELAY), Event::Dial { link });
     }
 
     /// The open links that `node` owns, with their connections.
     pub(crate) fn links_of(&self, node: usize) -> Vec<(LinkIndex, u32)> {
         let peers = (0..self.nodes).filter(|&peer| peer != node);
         let links = peers.flat_map(|peer| {
-            (0..WORKERS).map(move |worker| LinkIndex::of(WorkerAt { node, worker }, peer, self.nodes))
+            (0..WORKERS).map(move |worker| LinkIndex::of(WorkerAddress { node, worker }, peer, self.nodes))
         });
         links.filter_map(|link| Some((link, self.connection(link)?))).collect()
     }
@@ -470,16 +472,19 @@ impl Network {
         queue: &mut Queue<Event>,
         random: &mut Random,
         node: usize,
-        notice: Micros,
+        detection_time_max: Micros,
     ) {
         for peer in (0..self.nodes).filter(|&peer| peer != node) {
             for worker in 0..WORKERS {
-                let own = LinkIndex::of(WorkerAt { node, worker }, peer, self.nodes);
+                let own = LinkIndex::of(WorkerAddress { node, worker }, peer, self.nodes);
                 self.links[own.0 as usize] = Link::default();
-                let theirs = LinkIndex::of(WorkerAt { node: peer, worker }, node, self.nodes);
+                let theirs = LinkIndex::of(WorkerAddress { node: peer, worker }, node, self.nodes);
                 let connection = self.links[theirs.0 as usize].connection;
                 if connection != 0 {
-                    queue.after(1 + random.below(notice), Event::LinkBroken { link: theirs, connection });
+                    queue.after(
+                        1 + random.below(detection_time_max),
+                        Event::LinkBroken { link: theirs, connection },
+                    );
                 }
             }
         }
@@ -491,10 +496,10 @@ impl Network {
     }
 }
 
-fn packet(link: LinkIndex, connection: u32, is_answer: bool, message: &Message<'_>, clock: Hlc) -> Packet {
+fn packet(link: LinkIndex, connection: u32, is_response: bool, message: &Message<'_>, clock: Hlc) -> Packet {
     let mut bytes = Vec::with_capacity(64);
     message.encode(&mut bytes);
-    Packet { link, connection, is_answer, bytes, clock, is_repeated: false }
+    Packet { link, connection, is_response, bytes, clock, is_duplicate: false }
 }
 
 fn unpack(link: LinkId) -> (LinkIndex, u32) {

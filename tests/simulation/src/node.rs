@@ -8,32 +8,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use gyre_cluster::clock::HybridClock;
-use gyre_cluster::control::Input;
+use gyre_cluster::control::ControlInput;
 use gyre_cluster::coordinator::{
-    Claim, Coordinator, CoordinatorConfig, IDLE_TICK, Lock, LockedKey, OpId, TransactionTable,
+    Coordinator, CoordinatorConfig, IDLE_TICK, LockRequest, LockResult, LockedKey, OpId, TransactionTable,
 };
 use gyre_cluster::level::Consistency;
 use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::time::{MonoMicros, Now};
 use gyre_cluster::topology::{Rings, Topology};
-use gyre_cluster::tracking::Copies;
+use gyre_cluster::tracking::TrackingTable;
 use gyre_cluster::transaction::Intent;
 use gyre_cluster::transaction::paxos::PaxosRequest;
 use gyre_storage::key::murmur3_128;
 use gyre_storage::{FsyncPolicy, KeyRef, MemoryDisk, Record, Store, StoreOptions, UnixMillis};
 
 use crate::clock::WallClock;
-use crate::commit::Pending;
-use crate::control::Plane;
-use crate::event::{Event, Local, NodeLocal};
+use crate::commit::PendingCommit;
+use crate::control::SimControlPlane;
+use crate::environment::Env;
+use crate::event::{Event, NodeEvent, WorkerEvent};
 use crate::fault::FaultEvent;
-use crate::lapse;
+use crate::membership;
 use crate::mutation::{Distortion, Mutation};
-use crate::network::{LinkIndex, Network, Packet, WORKERS, WorkerAt};
+use crate::network::{LinkIndex, Network, Packet, WORKERS, WorkerAddress};
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
-use crate::surroundings::Env;
 use crate::time::TimeCheck;
 
 /// How often a node syncs under `everysec`.
@@ -61,11 +61,11 @@ pub(crate) struct Node {
     starts_at: Option<Micros>,
     pub(crate) is_paused: bool,
     /// Whether the world has detected that the store is poisoned.
-    pub(crate) is_noticed: bool,
+    pub(crate) is_failure_detected: bool,
     /// The events that arrived while the node was paused.
     pub(crate) backlog: Vec<Event>,
     /// The latency multiplier of the disk.
-    pub(crate) disk_slowness: u64,
+    pub(crate) disk_slowdown: u64,
     /// The highest time that the node has used, in Unix milliseconds.
     pub(crate) latest_ms: u64,
 }
@@ -79,30 +79,30 @@ pub(crate) struct Process {
     pub(crate) time_check: TimeCheck,
     pub(crate) locks: Locks,
     pub(crate) transactions: Arc<TransactionTable>,
-    pub(crate) copies: Copies,
+    pub(crate) tracked_keys: TrackingTable,
     /// Planted bug: the hashes of keys that were repaired on this node.
     pub(crate) repaired: BTreeSet<u64>,
     pub(crate) distortion: Distortion,
-    pub(crate) control: Plane,
+    pub(crate) control: SimControlPlane,
     /// The process's copy of the topology document.
     pub(crate) topology: Topology,
     pub(crate) rings: Rings,
     pub(crate) workers: Vec<Worker>,
-    pusher: Arc<AtomicU64>,
+    writer_id: Arc<AtomicU64>,
 }
 
 impl Process {
     /// The current writer ID for list pushes.
-    pub(crate) fn pusher(&self) -> u64 {
-        self.pusher.load(Ordering::Relaxed)
+    pub(crate) fn writer_id(&self) -> u64 {
+        self.writer_id.load(Ordering::Relaxed)
     }
 }
 
 /// A worker: a coordinator and the batch of its current event-loop iteration.
 pub(crate) struct Worker {
     pub(crate) core: Coordinator,
-    pub(crate) pending: Pending,
-    pub(crate) alarm_at: Option<u64>,
+    pub(crate) pending: PendingCommit,
+    pub(crate) wakeup_at: Option<u64>,
 }
 
 /// The keys locked on a node.
@@ -110,26 +110,26 @@ pub(crate) struct Worker {
 pub(crate) struct Locks(BTreeMap<u64, LockedKey<(usize, OpId)>>);
 
 impl Locks {
-    pub(crate) fn lock(&mut self, key_hash: u64, worker: usize, op: OpId, claim: Claim) -> Lock {
+    pub(crate) fn lock(&mut self, key_hash: u64, worker: usize, op: OpId, claim: LockRequest) -> LockResult {
         match self.0.entry(key_hash) {
             Entry::Occupied(mut key) => key.get_mut().queue(claim, (worker, op)),
             Entry::Vacant(free) => {
                 free.insert(LockedKey::new(claim));
-                Lock::Taken
+                LockResult::Acquired
             }
         }
     }
 
     /// Releases a lock. Returns the waiter that now holds it, if any.
     pub(crate) fn unlock(&mut self, key_hash: u64) -> Option<(usize, OpId)> {
-        let next = self.0.get_mut(&key_hash).expect("only a held lock is released").pass_on();
+        let next = self.0.get_mut(&key_hash).expect("only a held lock is released").release();
         if next.is_none() {
             self.0.remove(&key_hash);
         }
         next
     }
 
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn locked_count(&self) -> usize {
         self.0.len()
     }
 }
@@ -151,9 +151,9 @@ impl Node {
             process: None,
             starts_at: None,
             is_paused: false,
-            is_noticed: false,
+            is_failure_detected: false,
             backlog: Vec::new(),
-            disk_slowness: 1,
+            disk_slowdown: 1,
             latest_ms: 0,
         }
     }
@@ -188,7 +188,7 @@ impl Node {
         if env.mutation != Some(Mutation::ClockMarkForgotten) {
             hlc.raise_to(store.clock_mark());
         }
-        hlc.set_settled(false);
+        hlc.set_trusted(false);
         let now = env.queue.now();
         hlc.set_offset(self.clock.read_us(now).cast_signed() - now.cast_signed());
         // The real server picks a random actor ID.
@@ -197,8 +197,8 @@ impl Node {
         if env.mutation == Some(Mutation::HintLostInCrash) {
             lose_hints(&store);
         }
-        let Some(topology) = lapse::open(&store, id, incarnation, env) else { return false };
-        topology.horizons.values().for_each(|horizon| hlc.raise_to(horizon.hlc));
+        let Some(topology) = membership::open(&store, id, incarnation, env) else { return false };
+        topology.flush_versions.values().for_each(|flush_version| hlc.raise_to(flush_version.hlc));
         let rings = env.rings(&topology.plan);
         let log = store.transaction_log().expect("the in-memory disk is readable");
         let log = if env.mutation == Some(Mutation::IntentLostInCrash) { BTreeMap::new() } else { log };
@@ -211,14 +211,15 @@ impl Node {
         };
         let worker = |index: usize| {
             let config = CoordinatorConfig { worker: index as u16, ..config.clone() };
-            let mut core = Coordinator::new(config, Arc::clone(&hlc), Arc::clone(&rings.requests));
-            core.begin_at(topology.plan.routed_since);
-            let pending = Pending { batch: store.batch().of_actor(actor), ..Pending::default() };
-            Worker { core, pending, alarm_at: None }
+            let mut core = Coordinator::new(config, Arc::clone(&hlc), Arc::clone(&rings.routing));
+            core.resume_at_epoch(topology.plan.routed_since);
+            let pending =
+                PendingCommit { batch: store.batch().with_actor(actor), ..PendingCommit::default() };
+            Worker { core, pending, wakeup_at: None }
         };
         let workers = (0..WORKERS).map(worker).collect();
-        let pusher = Arc::clone(&config.pusher);
-        let control = Plane::new(id, config.actor.clone(), &store, &hlc, &self.here(env), env);
+        let writer_id = Arc::clone(&config.writer_id);
+        let control = SimControlPlane::new(id, config.actor.clone(), &store, &hlc, &self.context(env), env);
         self.process = Some(Process {
             actor: config.actor.clone(),
             store,
@@ -226,22 +227,22 @@ impl Node {
             time_check: TimeCheck::default(),
             locks: Locks::default(),
             transactions,
-            copies: Copies::default(),
+            tracked_keys: TrackingTable::default(),
             repaired: BTreeSet::new(),
             distortion: Distortion::new(env.mutation),
             control,
             topology,
             rings,
             workers,
-            pusher,
+            writer_id,
         });
         env.incarnations[self.index] = incarnation;
-        if self.refuses(env, self.index) {
+        if self.is_expired_member(env, self.index) {
             // The node stopped after it learned of its expiry, but before it rejoined empty.
             env.queue.after(0, Event::Fault(FaultEvent::Rejoin(self.index)));
         }
         self.step(env, 0, |core, _, now| core.recover_transactions(now));
-        self.tell_topology(env);
+        self.publish_topology(env);
         self.dial_all(env);
         self.schedule_sync(env);
         self.schedule_compaction(env);
@@ -251,7 +252,7 @@ impl Node {
     fn dial_all(&self, env: &mut Env) {
         for peer in (0..env.network.nodes).filter(|&peer| peer != self.index) {
             for worker in 0..WORKERS {
-                let owner = WorkerAt { node: self.index, worker };
+                let owner = WorkerAddress { node: self.index, worker };
                 let link = LinkIndex::of(owner, peer, env.network.nodes);
                 let delay = env.random.below(100 * MS);
                 env.queue.after(delay, Event::Dial { link });
@@ -265,13 +266,13 @@ impl Node {
             FsyncPolicy::EverySecond => SYNC_EVERY,
             FsyncPolicy::No => env.random.within(5 * SECOND..30 * SECOND),
         };
-        let event = Event::Node { node: self.index, boot: self.boot, local: NodeLocal::Sync };
+        let event = Event::Node { node: self.index, boot: self.boot, payload: NodeEvent::Sync };
         env.queue.after(delay, event);
     }
 
     pub(crate) fn schedule_compaction(&self, env: &mut Env) {
         let delay = env.random.within(COMPACT_EVERY);
-        let event = Event::Node { node: self.index, boot: self.boot, local: NodeLocal::Compact };
+        let event = Event::Node { node: self.index, boot: self.boot, payload: NodeEvent::Compact };
         env.queue.after(delay, event);
     }
 
@@ -280,7 +281,7 @@ impl Node {
     pub(crate) fn stop(&mut self) -> Vec<Event> {
         self.boot += 1;
         self.process = None;
-        (self.is_paused, self.is_noticed) = (false, false);
+        (self.is_paused, self.is_failure_detected) = (false, false);
         std::mem::take(&mut self.backlog)
     }
 
@@ -307,10 +308,10 @@ impl Node {
         call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now) -> R,
     ) -> Option<R> {
         let now = self.now(env.queue.now());
-        let at = WorkerAt { node: self.index, worker };
+        let at = WorkerAddress { node: self.index, worker };
         let Process { store, hlc, locks, distortion, workers, .. } = self.process.as_mut()?;
-        let Worker { core, pending, alarm_at } = &mut workers[worker];
-        let (boot, disk_slowness) = (self.boot, self.disk_slowness);
+        let Worker { core, pending, wakeup_at } = &mut workers[worker];
+        let (boot, disk_slowdown) = (self.boot, self.disk_slowdown);
         let latest_wall_ms = self.latest_ms;
         let mut shell = SimShell {
             at,
@@ -321,21 +322,21 @@ impl Node {
             locks,
             distortion,
             pending,
-            disk_slowness,
-            stamped: None,
+            disk_slowdown,
+            last_version: None,
             env,
         };
-        let silences = core.statistics().fallen_silent;
+        let stalls_before = core.statistics().marked_unresponsive;
         let result = call(core, &mut shell, now);
         env.receipts.refresh(node_id(self.index), worker, core);
-        env.silences += core.statistics().fallen_silent - silences;
+        env.link_stalls += core.statistics().marked_unresponsive - stalls_before;
         let idle = env.has_idle_ticks.then(|| now.mono + IDLE_TICK);
         if let Some(deadline) = core.next_deadline().or(idle)
-            && alarm_at.is_none_or(|at| at > deadline.0)
+            && wakeup_at.is_none_or(|at| at > deadline.0)
         {
-            *alarm_at = Some(deadline.0);
-            let local = Local::Tick { at: deadline.0 };
-            env.queue.at(deadline.0, Event::Worker { at, boot, local });
+            *wakeup_at = Some(deadline.0);
+            let payload = WorkerEvent::Tick { at: deadline.0 };
+            env.queue.at(deadline.0, Event::Worker { at, boot, payload });
         }
         Some(result)
     }
@@ -345,49 +346,49 @@ impl Node {
         let nodes = env.network.nodes;
         let wall = self.now(env.queue.now()).wall;
         let (owner, peer) = (packet.link.owner(nodes), packet.link.peer(nodes));
-        let (from, worker) = if packet.is_answer {
+        let (from, worker) = if packet.is_response {
             (peer, owner.worker)
         } else {
             (owner.node, Network::server(packet.link, packet.connection, nodes))
         };
         let Some(process) = &self.process else { return true };
-        if self.refuses(env, from) {
+        if self.is_expired_member(env, from) {
             return false;
         }
         let message = Message::decode(&packet.bytes).expect("peers send valid messages");
-        let is_of_clocks = matches!(message, Message::Ping { .. } | Message::Pong { .. });
+        let is_clock_probe = matches!(message, Message::Ping { .. } | Message::Pong { .. });
         if env.mutation != Some(Mutation::ClockNotMerged)
-            && !is_of_clocks
+            && !is_clock_probe
             && process.hlc.observe(packet.clock, wall).is_err()
         {
             return false;
         }
-        if packet.is_answer {
-            env.network.pulse(packet.link).moved(MonoMicros(env.queue.now()));
-            self.step(env, worker, |core, _, _| core.heard(node_id(from)));
+        if packet.is_response {
+            env.network.liveness(packet.link).record_progress(MonoMicros(env.queue.now()));
+            self.step(env, worker, |core, _, _| core.on_peer_activity(node_id(from)));
         }
         match message {
             Message::Gossip { .. }
-            | Message::Exchange { .. }
-            | Message::Purge { .. }
-            | Message::AskChanges { .. }
+            | Message::AntiEntropy { .. }
+            | Message::TombstoneGc { .. }
+            | Message::ChangesRequest { .. }
             | Message::Changes { .. }
-            | Message::Decide { .. } => {
-                self.control(env, Input::Message { from: node_id(from), bytes: packet.bytes.clone() });
+            | Message::RingPaxos { .. } => {
+                self.control(env, ControlInput::Message { from: node_id(from), bytes: packet.bytes.clone() });
             }
-            Message::Ping { nonce } => self.tell_clock(env, packet, nonce),
+            Message::Ping { nonce } => self.reply_to_clock_probe(env, packet, nonce),
             Message::Pong { nonce, reading: Some(reading) } => {
-                let (peer, asked_at, hlc) = (node_id(from), MonoMicros(nonce), packet.clock);
-                self.control(env, Input::Clock { peer, asked_at, reading, hlc });
+                let (peer, requested_at, hlc) = (node_id(from), MonoMicros(nonce), packet.clock);
+                self.control(env, ControlInput::Clock { peer, sent_at: requested_at, reading, hlc });
             }
-            Message::Topology { bytes } => self.told_document(env, bytes),
+            Message::Topology { bytes } => self.merge_topology(env, bytes),
             _ => self.serve(env, worker, from, packet, message),
         }
         true
     }
 
     fn serve(&mut self, env: &mut Env, worker: usize, from: usize, packet: &Packet, message: Message<'_>) {
-        if env.mutation == Some(Mutation::RepairUntold)
+        if env.mutation == Some(Mutation::RepairSkipsInvalidation)
             && let Message::Repair { key, .. } = &message
             && let Some(process) = &mut self.process
         {
@@ -402,7 +403,7 @@ impl Node {
                     Some(Mutation::ValidationSkipped | Mutation::IncrementOverlooked)
                 ) =>
             {
-                altered = self.as_seen(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
+                altered = self.forge_read_digests(bytes, env.mutation == Some(Mutation::IncrementOverlooked));
                 Message::Prepare { request, bytes: &altered }
             }
             Message::Paxos { request, transaction, step: PaxosRequest::Promise(_), .. }
@@ -427,12 +428,12 @@ impl Node {
 
     /// Planted bug: rewrites a transaction as if it had read this node's records, for all keys or only for
     /// those with counter cells.
-    fn as_seen(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
+    fn forge_read_digests(&self, bytes: &[u8], is_for_counters: bool) -> Vec<u8> {
         let mut intent = Intent::decode(bytes).expect("a sent intent is well-formed");
         for part in &mut intent.parts {
-            let held = self.holds(part.key());
-            if !is_for_counters || held.has_counters() {
-                part.seen = held.digest();
+            let record = self.stored_record(part.key());
+            if !is_for_counters || record.has_counters() {
+                part.read_digest = record.digest();
             }
         }
         intent.encode()
@@ -444,7 +445,7 @@ impl Node {
     }
 
     /// The record of `key` on this node's disk, whether or not a process is running.
-    pub(crate) fn holds(&self, key: KeyRef<'_>) -> Record {
+    pub(crate) fn stored_record(&self, key: KeyRef<'_>) -> Record {
         match &self.process {
             Some(process) => process.store.read(key).unwrap_or_default(),
             None => self.with_store(|store| store.read(key).unwrap_or_default()),
@@ -452,12 +453,12 @@ impl Node {
     }
 
     /// Runs a closure on the store, opening it temporarily if no process is running.
-    pub(crate) fn with_store<R>(&self, look: impl FnOnce(&Store) -> R) -> R {
+    pub(crate) fn with_store<R>(&self, call: impl FnOnce(&Store) -> R) -> R {
         match &self.process {
-            Some(process) => look(&process.store),
+            Some(process) => call(&process.store),
             None => {
                 let options = StoreOptions { row_cache_bytes: 0, ..self.options.clone() };
-                look(&Store::open_memory(&self.disk, &options).expect("the in-memory disk is readable"))
+                call(&Store::open_memory(&self.disk, &options).expect("the in-memory disk is readable"))
             }
         }
     }

@@ -8,17 +8,17 @@ use gyre_cluster::level::Quorums;
 use gyre_storage::{FsyncPolicy, StoreOptions};
 
 use crate::fault::FaultKind;
-use crate::history::{Key, Kind};
+use crate::history::{Key, KeyKind};
 use crate::mutation::Mutation;
-use crate::network::Weather;
+use crate::network::NetworkConditions;
 use crate::queue::{HOUR, MINUTE, MS, Micros, SECOND};
 use crate::random::{Random, mix};
 use crate::split::{SPLIT_AT, SPLIT_FOR};
-use crate::transactions::Terms;
+use crate::transactions::TransactionSettings;
 
 /// The parameters that the caller fixes. The seed determines the rest.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Options {
+pub struct SimulationOptions {
     /// The number of nodes, from 1 to 1,000.
     pub nodes: Option<usize>,
     /// The duration of the workload, in simulated hours.
@@ -26,36 +26,36 @@ pub struct Options {
     /// The planted bug to enable.
     pub mutation: Option<Mutation>,
     /// Whether to test tombstone GC: a run of several hours (or `hours`) with long node outages.
-    pub is_purging: bool,
+    pub has_tombstone_gc: bool,
     /// Whether the ring changes.
-    pub is_changing: bool,
+    pub has_ring_changes: bool,
     /// Whether clients use client-side caching.
-    pub is_tracking: bool,
+    pub has_client_caching: bool,
     /// Whether clients run only the transaction workload.
-    pub is_transacting: bool,
+    pub has_transactions: bool,
     /// The start and end of a period, in simulated seconds, whose events are printed.
     pub trace: Option<(f64, f64)>,
 }
 
 /// All parameters of a run, fixed before it starts.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct RunPlan {
     pub(crate) seed: u64,
     pub(crate) trace: Option<(f64, f64)>,
     pub(crate) nodes: usize,
     /// The number of nodes that initially own the ring.
     pub(crate) owners: usize,
     /// Whether the ring changes.
-    pub(crate) is_changing: bool,
+    pub(crate) has_ring_changes: bool,
     /// Whether clients use client-side caching.
-    pub(crate) is_tracking: bool,
+    pub(crate) has_client_caching: bool,
     /// The transaction settings, if clients run transactions.
-    pub(crate) transactions: Option<Terms>,
+    pub(crate) transactions: Option<TransactionSettings>,
     pub(crate) replication: usize,
     /// The duration of the workload.
     pub(crate) duration: Micros,
     pub(crate) mutation: Option<Mutation>,
-    pub(crate) weather: Weather,
+    pub(crate) network_conditions: NetworkConditions,
     pub(crate) slow_commits_per_mille: u64,
     /// Whether idle workers check their links. In long runs and large clusters, these checks would dominate
     /// the events.
@@ -63,16 +63,16 @@ pub(crate) struct Plan {
     /// How often nodes sweep expired rows.
     pub(crate) sweep_interval: Micros,
     /// The anti-entropy interval. `None` disables anti-entropy until the faults have ended.
-    pub(crate) compare_interval: Option<Micros>,
+    pub(crate) repair_interval: Option<Micros>,
     /// The tombstone grace period. `None` disables tombstone GC.
     pub(crate) grace: Option<Micros>,
     /// The time between two flushes, or `None` for no flushes.
     pub(crate) flush_gap: Option<std::ops::Range<Micros>>,
     /// The possible durations of long node outages. Empty if there are none.
-    pub(crate) away: Vec<Micros>,
+    pub(crate) outage_durations: Vec<Micros>,
     /// Whether anti-entropy alone must make the replicas converge, before any read. Otherwise read repair
     /// must.
-    pub(crate) ends_by_comparing: bool,
+    pub(crate) ends_with_repair: bool,
     /// A reduced limit on a node's hint bytes, which leaves more divergence for anti-entropy to find.
     pub(crate) hint_bytes_max: Option<u64>,
     pub(crate) fsync: FsyncPolicy,
@@ -84,9 +84,9 @@ pub(crate) struct Plan {
     pub(crate) keys: Vec<Key>,
     pub(crate) clients: usize,
     /// A client's maximum think time.
-    pub(crate) think: Micros,
+    pub(crate) think_time: Micros,
     /// A client's reply timeout.
-    pub(crate) patience: Micros,
+    pub(crate) client_timeout: Micros,
     /// Whether all operations are at QUORUM.
     pub(crate) is_quorum_only: bool,
     /// The start time and duration of a partition into two halves.
@@ -99,7 +99,7 @@ pub(crate) struct Plan {
     /// The range of times between two faults.
     pub(crate) fault_gap: std::ops::Range<Micros>,
     /// The range of fault durations.
-    pub(crate) fault_length: std::ops::Range<Micros>,
+    pub(crate) fault_duration: std::ops::Range<Micros>,
 }
 
 /// The cluster sizes that a seed chooses from. Small clusters are more likely, because every node is a
@@ -114,28 +114,28 @@ const IDLE_TICKS_NODES_MAX: usize = 6;
 
 /// The minimum cluster size for a multi-day run. With fewer nodes, the first outage stops all operations, and
 /// nothing is tested while it lasts. Such runs also keep anti-entropy enabled throughout, as in production.
-const DAYS_NODES_MIN: usize = 3;
+const MULTI_DAY_NODES_MIN: usize = 3;
 /// The maximum fault duration in a run of any length: one hour more than the hint window. If faults grew with
 /// the run, several would always overlap, and most operations would just be rejected.
-const LONGEST_FAULT: Micros = 4 * HOUR;
+const FAULT_DURATION_MAX: Micros = 4 * HOUR;
 
 /// The number of keys in a sparse plan, which rarely touches most of them.
 const SPARSE_KEYS: usize = 120;
 /// The faults of a sparse plan: none that excuses a lost hint.
 const SPARSE_FAULTS: [FaultKind; 6] = [
     FaultKind::Partitions,
-    FaultKind::BrokenPairs,
-    FaultKind::BrokenLinks,
+    FaultKind::PairPartitions,
+    FaultKind::Disconnects,
     FaultKind::Kills,
     FaultKind::RestartStorms,
     FaultKind::Pauses,
 ];
 /// The faults injected during ring transitions.
-const CHANGING_FAULTS: [FaultKind; 12] = [
+const RING_CHANGE_FAULTS: [FaultKind; 12] = [
     FaultKind::Partitions,
     FaultKind::OneWayPartitions,
-    FaultKind::BrokenPairs,
-    FaultKind::BrokenLinks,
+    FaultKind::PairPartitions,
+    FaultKind::Disconnects,
     FaultKind::FrozenLinks,
     FaultKind::SlowNodes,
     FaultKind::Kills,
@@ -146,7 +146,7 @@ const CHANGING_FAULTS: [FaultKind; 12] = [
     FaultKind::SlowDisks,
 ];
 /// The number of keys in a tombstone GC plan: enough that most stay deleted for the whole grace period.
-const PURGING_KEYS: usize = 960;
+const TOMBSTONE_GC_KEYS: usize = 960;
 /// The database that is flushed periodically, in plans with flushes.
 pub(crate) const FLUSHED_DATABASE: u8 = 1;
 /// The number of keys in a client-side caching plan.
@@ -154,71 +154,74 @@ const TRACKED_KEYS: usize = 12;
 /// The number of keys in the `--split` scenario.
 const SPLIT_KEYS: usize = 300;
 /// The number of keys and the workload duration in the `--freeze` scenario.
-const FREEZING_KEYS: usize = 60;
-const FREEZING_FOR: Micros = 120 * SECOND;
+const FREEZE_KEYS: usize = 60;
+const FREEZE_RUN_TIME: Micros = 120 * SECOND;
 /// The number of keys and the workload duration in the `--crash` scenario.
-const CRASHING_KEYS: usize = 120;
-const CRASHING_FOR: Micros = 120 * SECOND;
+const CRASH_KEYS: usize = 120;
+const CRASH_RUN_TIME: Micros = 120 * SECOND;
 
-impl Plan {
+impl RunPlan {
     /// The plan of `seed` under `options`.
-    pub(crate) fn new(seed: u64, options: Options) -> Plan {
+    pub(crate) fn new(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x706c_616e));
         let nodes = random.pick(&SIZES);
-        let is_days = options.hours.is_some_and(|hours| hours > 24.0);
-        let nodes = if is_days { nodes.max(DAYS_NODES_MIN) } else { nodes };
+        let is_multi_day = options.hours.is_some_and(|hours| hours > 24.0);
+        let nodes = if is_multi_day { nodes.max(MULTI_DAY_NODES_MIN) } else { nodes };
         let nodes = options.nodes.map_or(nodes, |nodes| nodes.clamp(1, 1_000));
         let hours = options.hours.map(|hours| (hours * HOUR as f64) as Micros);
-        let duration = random.skewed(10 * SECOND..120 * SECOND);
+        let duration = random.log_uniform(10 * SECOND..120 * SECOND);
         let duration = hours.unwrap_or(duration);
-        let is_calm = random.chance(150);
+        let is_fault_free = random.chance(150);
         let is_long = duration > 10 * MINUTE;
         let fault_gap =
             if is_long { 5 * SECOND..(duration / 20).max(4 * MINUTE) } else { 300 * MS..8 * SECOND };
-        let fault_length = if is_long {
-            SECOND..(duration / 6).clamp(20 * MINUTE, LONGEST_FAULT)
+        let fault_duration = if is_long {
+            SECOND..(duration / 6).clamp(20 * MINUTE, FAULT_DURATION_MAX)
         } else {
             100 * MS..40 * SECOND
         };
         let clients = random.within(3..10) as usize;
-        let is_sparse = !is_calm && random.chance(250);
-        let think =
-            if is_long { random.skewed(SECOND..20 * SECOND) } else { random.skewed(20 * MS..600 * MS) };
-        let mut comparing = Random::new(mix(seed ^ 0x636f_6d70));
+        let is_sparse = !is_fault_free && random.chance(250);
+        let think_time = if is_long {
+            random.log_uniform(SECOND..20 * SECOND)
+        } else {
+            random.log_uniform(20 * MS..600 * MS)
+        };
+        let mut repair_random = Random::new(mix(seed ^ 0x636f_6d70));
         let short = [None, None, Some(2 * SECOND), Some(10 * SECOND), Some(60 * SECOND)];
-        let compare_interval =
-            if is_long { comparing.pick(&[None, Some(10 * MINUTE)]) } else { comparing.pick(&short) };
-        let compare_interval = if is_days { Some(10 * MINUTE) } else { compare_interval };
-        let ends_by_comparing = compare_interval.is_some() || comparing.chance(500);
-        let hint_bytes_max = comparing.pick(&[None, Some(0), Some(500)]).filter(|_| ends_by_comparing);
+        let repair_interval =
+            if is_long { repair_random.pick(&[None, Some(10 * MINUTE)]) } else { repair_random.pick(&short) };
+        let repair_interval = if is_multi_day { Some(10 * MINUTE) } else { repair_interval };
+        let ends_with_repair = repair_interval.is_some() || repair_random.chance(500);
+        let hint_bytes_max = repair_random.pick(&[None, Some(0), Some(500)]).filter(|_| ends_with_repair);
         let flush_gap = flush_gap(seed, duration, options);
         let has_flushes = flush_gap.is_some();
         let in_database = |key: Key| match key.kind {
             // For these key kinds, a flush is equivalent to a deletion.
-            Kind::Register | Kind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
+            KeyKind::Register | KeyKind::Expiring if has_flushes => Key { db: FLUSHED_DATABASE, ..key },
             _ => key,
         };
-        Plan {
+        RunPlan {
             seed,
             nodes,
             owners: nodes,
-            is_changing: false,
-            is_tracking: false,
+            has_ring_changes: false,
+            has_client_caching: false,
             transactions: None,
             replication: if random.chance(100) { 5 } else { 3 },
             duration,
             mutation: options.mutation,
             trace: options.trace,
-            weather: weather(&mut random, is_calm || is_sparse),
+            network_conditions: network_conditions(&mut random, is_fault_free || is_sparse),
             slow_commits_per_mille: random.pick(&[0, 2, 20]),
             has_idle_ticks: !is_long && nodes <= IDLE_TICKS_NODES_MAX,
             // A separate random stream, so that existing seeds keep their other parameters.
             sweep_interval: Random::new(mix(seed ^ 0x7377_6565)).pick(&[200 * MS, SECOND, 10 * SECOND]),
-            compare_interval,
+            repair_interval,
             grace: None,
             flush_gap,
-            away: Vec::new(),
-            ends_by_comparing,
+            outage_durations: Vec::new(),
+            ends_with_repair,
             hint_bytes_max,
             fsync: random.pick(&[
                 FsyncPolicy::EverySecond,
@@ -234,13 +237,13 @@ impl Plan {
                 .map(in_database)
                 .collect(),
             clients,
-            think,
-            patience: random.within(SECOND..6 * SECOND),
+            think_time,
+            client_timeout: random.within(SECOND..6 * SECOND),
             is_quorum_only: false,
             split: None,
             sloppy_per_mille: if is_sparse { 1_000 } else { random.pick(&[0, 200, 500, 1_000]) },
             hot_per_mille: random.pick(&[0, 100, 600]),
-            faults: match (is_calm, is_sparse) {
+            faults: match (is_fault_free, is_sparse) {
                 (true, _) => Vec::new(),
                 (false, true) => faults(&mut random, &SPARSE_FAULTS),
                 (false, false) if is_long || random.chance(100) => faults(&mut random, &FaultKind::ALL),
@@ -252,119 +255,126 @@ impl Plan {
                 }
             },
             fault_gap,
-            fault_length,
+            fault_duration,
         }
     }
 
     /// The plan of a tombstone GC run: many rarely used keys, and node outages of 2 h, 4 h, 80 h and 200 h
     /// with a grace period of 72 h. Unless the run lasts for days, all these times are 120 times shorter.
-    pub(crate) fn purging(seed: u64, options: Options) -> Plan {
+    pub(crate) fn for_tombstone_gc(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7075_7267));
-        let is_real = options.hours.is_some_and(|hours| hours >= 100.0);
-        let scale = if is_real { 120 } else { 1 };
+        let is_full_scale = options.hours.is_some_and(|hours| hours >= 100.0);
+        let scale = if is_full_scale { 120 } else { 1 };
         let hours = options.hours.unwrap_or(4.0);
-        let plan = Plan::new(seed, Options { hours: Some(hours), ..options });
-        let kinds = [Kind::Register, Kind::Register, Kind::Mixed, Kind::Expiring, Kind::Counter];
-        let keys = (0..PURGING_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()]));
+        let plan = RunPlan::new(seed, SimulationOptions { hours: Some(hours), ..options });
+        let kinds =
+            [KeyKind::Register, KeyKind::Register, KeyKind::Mixed, KeyKind::Expiring, KeyKind::Counter];
+        let keys = (0..TOMBSTONE_GC_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()]));
         let grace = scale * 36 * MINUTE;
         let faults = FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClockJumps);
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[3, 3, 4, 5, 6]));
-        Plan {
+        RunPlan {
             nodes,
             owners: nodes,
             replication: 3,
             keys: keys.collect(),
-            think: scale * random.within(20 * SECOND..60 * SECOND),
+            think_time: scale * random.within(20 * SECOND..60 * SECOND),
             clients: 6,
-            compare_interval: Some(random.pick(&[MINUTE, 3 * MINUTE, 10 * MINUTE])),
-            ends_by_comparing: true,
+            repair_interval: Some(random.pick(&[MINUTE, 3 * MINUTE, 10 * MINUTE])),
+            ends_with_repair: true,
             grace: Some(grace),
             flush_gap: None,
-            away: [1, 2, 40, 100].map(|minutes| scale * minutes * MINUTE).to_vec(),
+            outage_durations: [1, 2, 40, 100].map(|minutes| scale * minutes * MINUTE).to_vec(),
             faults: self::faults(&mut random, &faults.collect::<Vec<FaultKind>>()),
             fault_gap: scale * MINUTE..scale * 20 * MINUTE,
-            fault_length: SECOND..scale * 2 * MINUTE,
+            fault_duration: SECOND..scale * 2 * MINUTE,
             ..plan
         }
     }
 
     /// The plan of a run with ring transitions. No machine loses data, because the data loss checks assume a
     /// fixed ring.
-    pub(crate) fn changing(seed: u64, options: Options) -> Plan {
+    pub(crate) fn for_ring_changes(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7269_6e67));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[4, 5, 5, 6, 8]));
-        let plan = Plan::new(seed, Options { nodes: Some(nodes), ..options });
-        let faults: Vec<FaultKind> = CHANGING_FAULTS.into_iter().filter(|_| random.chance(300)).collect();
-        Plan {
+        let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..options });
+        let faults: Vec<FaultKind> = RING_CHANGE_FAULTS.into_iter().filter(|_| random.chance(300)).collect();
+        RunPlan {
             owners: random.within(3..nodes.max(4) as u64) as usize,
-            is_changing: true,
+            has_ring_changes: true,
             replication: 3,
             duration: options.hours.map_or_else(|| random.within(MINUTE..4 * MINUTE), |_| plan.duration),
             flush_gap: None,
-            ends_by_comparing: true,
-            compare_interval: Some(10 * SECOND),
+            ends_with_repair: true,
+            repair_interval: Some(10 * SECOND),
             is_quorum_only: true,
             sloppy_per_mille: 0,
-            fault_length: 100 * MS..60 * SECOND,
+            fault_duration: 100 * MS..60 * SECOND,
             faults,
             ..plan
         }
     }
 
     /// The plan of a run with client-side caching, on few keys.
-    pub(crate) fn tracking(seed: u64, options: Options) -> Plan {
-        let plan = Plan::new(seed, options);
-        let kinds = [Kind::Register, Kind::String, Kind::Register, Kind::Counter];
+    pub(crate) fn for_client_caching(seed: u64, options: SimulationOptions) -> RunPlan {
+        let plan = RunPlan::new(seed, options);
+        let kinds = [KeyKind::Register, KeyKind::String, KeyKind::Register, KeyKind::Counter];
         let keys = (0..TRACKED_KEYS).map(|index| Key::new(index, kinds[index % kinds.len()])).collect();
-        Plan { is_tracking: true, keys, flush_gap: None, sloppy_per_mille: plan.sloppy_per_mille / 2, ..plan }
+        RunPlan {
+            has_client_caching: true,
+            keys,
+            flush_gap: None,
+            sloppy_per_mille: plan.sloppy_per_mille / 2,
+            ..plan
+        }
     }
 
     /// The plan of a run with transactions. Half of these runs combine many faults under STRICT, where every guarantee must hold.
-    pub(crate) fn transacting(seed: u64, options: Options) -> Plan {
+    pub(crate) fn for_transactions(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
-        let plan = Plan::new(seed, Options { nodes: Some(nodes), ..options });
+        let plan = RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..options });
         let replication = random.pick(&[3, 3, 3, 5]);
-        let terms = |quorums, is_timely| {
-            let is_isolated = is_timely || quorums == Quorums::Strict || nodes <= replication;
+        let settings = |quorums, has_latency_bound| {
+            let is_serializable = has_latency_bound || quorums == Quorums::Strict || nodes <= replication;
             // With one of two nodes down there is no majority, and a transaction in flight waits for its timeout.
-            let is_timely = is_timely && nodes != 2;
-            Some(Terms { quorums, is_isolated, is_timely })
+            let has_latency_bound = has_latency_bound && nodes != 2;
+            Some(TransactionSettings { quorums, is_serializable, has_latency_bound })
         };
-        let plan = Plan {
+        let plan = RunPlan {
             owners: nodes,
             replication,
             keys: Vec::new(),
             clients: random.within(3..9) as usize,
-            think: random.skewed(20 * MS..400 * MS),
+            think_time: random.log_uniform(20 * MS..400 * MS),
             duration: options.hours.map_or_else(|| random.within(8 * SECOND..24 * SECOND), |_| plan.duration),
             flush_gap: None,
-            ends_by_comparing: true,
+            ends_with_repair: true,
             fault_gap: 200 * MS..4 * SECOND,
-            fault_length: 100 * MS..10 * SECOND,
+            fault_duration: 100 * MS..10 * SECOND,
             ..plan
         };
         match random.below(100) {
             // One node at a time is killed or frozen, on a good network. Each node recovers before the next
             // one fails.
-            0..30 => Plan {
-                transactions: terms(random.pick(&[Quorums::Strict, Quorums::Sloppy]), true),
+            0..30 => RunPlan {
+                transactions: settings(random.pick(&[Quorums::Strict, Quorums::Sloppy]), true),
                 faults: faults(&mut random, &[FaultKind::Kills, FaultKind::Pauses]),
                 fault_gap: 7 * SECOND..8 * SECOND,
-                fault_length: 50 * MS..3 * SECOND,
-                weather: Weather { loss_per_mille: 0, ..fair_weather() },
+                fault_duration: 50 * MS..3 * SECOND,
+                network_conditions: NetworkConditions { loss_per_mille: 0, ..good_network() },
                 slow_commits_per_mille: 0,
                 ..plan
             },
-            30..40 if nodes > 3 => Plan {
-                transactions: terms(Quorums::Strict, false),
+            30..40 if nodes > 3 => RunPlan {
+                transactions: settings(Quorums::Strict, false),
                 owners: random.within(3..nodes as u64 + 1) as usize,
-                is_changing: true,
+                has_ring_changes: true,
                 replication: 3,
-                compare_interval: Some(10 * SECOND),
+                repair_interval: Some(10 * SECOND),
                 duration: 3 * plan.duration,
-                think: 3 * plan.think,
-                faults: faults(&mut random, &CHANGING_FAULTS),
+                think_time: 3 * plan.think_time,
+                faults: faults(&mut random, &RING_CHANGE_FAULTS),
                 ..plan
             },
             share => {
@@ -375,10 +385,14 @@ impl Plan {
                     _ => true,
                 };
                 let kinds: Vec<FaultKind> = FaultKind::ALL.into_iter().filter(is_allowed).collect();
-                Plan {
-                    transactions: terms(if share < 80 { Quorums::Strict } else { Quorums::Sloppy }, false),
+                RunPlan {
+                    transactions: settings(if share < 80 { Quorums::Strict } else { Quorums::Sloppy }, false),
                     faults: faults(&mut random, &kinds),
-                    weather: if random.chance(500) { fair_weather() } else { plan.weather },
+                    network_conditions: if random.chance(500) {
+                        good_network()
+                    } else {
+                        plan.network_conditions
+                    },
                     ..plan
                 }
             }
@@ -386,65 +400,72 @@ impl Plan {
     }
 
     /// The plan of [`crate::split`]: `nodes` nodes, many keys, everything at SLOPPY QUORUM.
-    pub(crate) fn split(seed: u64, nodes: usize) -> Plan {
+    pub(crate) fn split(seed: u64, nodes: usize) -> RunPlan {
         let kinds = [
-            Kind::Register,
-            Kind::Register,
-            Kind::Set,
-            Kind::Counter,
-            Kind::Expiring,
-            Kind::Log,
-            Kind::Siblings,
+            KeyKind::Register,
+            KeyKind::Register,
+            KeyKind::Set,
+            KeyKind::Counter,
+            KeyKind::Expiring,
+            KeyKind::Log,
+            KeyKind::Siblings,
         ];
-        Plan {
+        RunPlan {
             duration: SPLIT_AT + SPLIT_FOR + SECOND,
             clients: 2 * nodes,
-            think: SECOND,
+            think_time: SECOND,
             split: Some((SPLIT_AT, SPLIT_FOR)),
             hot_per_mille: 50,
-            ..Plan::fair(seed, nodes, &kinds, SPLIT_KEYS)
+            ..RunPlan::fault_free(seed, nodes, &kinds, SPLIT_KEYS)
         }
     }
 
     /// The plan of [`crate::grow`]: `nodes` nodes, a sixth of which are not yet ring owners.
-    pub(crate) fn growing(seed: u64, nodes: usize) -> Plan {
-        Plan {
+    pub(crate) fn for_grow(seed: u64, nodes: usize) -> RunPlan {
+        RunPlan {
             owners: nodes - nodes / 6,
-            is_changing: true,
+            has_ring_changes: true,
             // Clients run until the ring transition has completed.
             duration: 0,
             split: None,
             sloppy_per_mille: 500,
             has_idle_ticks: false,
-            compare_interval: Some(MINUTE),
-            ends_by_comparing: true,
-            ..Plan::split(seed, nodes)
+            repair_interval: Some(MINUTE),
+            ends_with_repair: true,
+            ..RunPlan::split(seed, nodes)
         }
     }
 
     /// The plan of [`crate::freeze`]: `nodes` nodes, with mostly counters and other read-modify-writes.
-    pub(crate) fn freezing(seed: u64, nodes: usize) -> Plan {
-        let kinds = [Kind::Register, Kind::Counter, Kind::Counter, Kind::Log, Kind::Lock, Kind::Siblings];
-        Plan {
-            duration: FREEZING_FOR,
+    pub(crate) fn for_freeze(seed: u64, nodes: usize) -> RunPlan {
+        let kinds = [
+            KeyKind::Register,
+            KeyKind::Counter,
+            KeyKind::Counter,
+            KeyKind::Log,
+            KeyKind::Lock,
+            KeyKind::Siblings,
+        ];
+        RunPlan {
+            duration: FREEZE_RUN_TIME,
             clients: 4 * nodes,
-            think: 100 * MS,
+            think_time: 100 * MS,
             hot_per_mille: 200,
-            ..Plan::fair(seed, nodes, &kinds, FREEZING_KEYS)
+            ..RunPlan::fault_free(seed, nodes, &kinds, FREEZE_KEYS)
         }
     }
 
     /// The plan of [`crate::crash`]: `nodes` nodes, with strings and counters. There is no packet loss and no
     /// slow commit, so the third replica has a write before both nodes that acknowledged it can be killed.
-    pub(crate) fn crashing(seed: u64, nodes: usize) -> Plan {
-        let kinds = [Kind::Register, Kind::Register, Kind::Register, Kind::Counter, Kind::Log];
-        let plan = Plan::fair(seed, nodes, &kinds, CRASHING_KEYS);
-        Plan {
-            weather: Weather { loss_per_mille: 0, ..plan.weather },
+    pub(crate) fn for_crash(seed: u64, nodes: usize) -> RunPlan {
+        let kinds = [KeyKind::Register, KeyKind::Register, KeyKind::Register, KeyKind::Counter, KeyKind::Log];
+        let plan = RunPlan::fault_free(seed, nodes, &kinds, CRASH_KEYS);
+        RunPlan {
+            network_conditions: NetworkConditions { loss_per_mille: 0, ..plan.network_conditions },
             slow_commits_per_mille: 0,
-            duration: CRASHING_FOR,
+            duration: CRASH_RUN_TIME,
             clients: 8 * nodes,
-            think: 100 * MS,
+            think_time: 100 * MS,
             hot_per_mille: 100,
             ..plan
         }
@@ -452,18 +473,19 @@ impl Plan {
 
     /// A fault-free plan: `nodes` nodes on a good network, keys that cycle through `kinds`, and all
     /// operations at SLOPPY QUORUM.
-    fn fair(seed: u64, nodes: usize, kinds: &[Kind], keys: usize) -> Plan {
-        let plan = Plan::new(seed, Options { nodes: Some(nodes), ..Options::default() });
+    fn fault_free(seed: u64, nodes: usize, kinds: &[KeyKind], keys: usize) -> RunPlan {
+        let plan =
+            RunPlan::new(seed, SimulationOptions { nodes: Some(nodes), ..SimulationOptions::default() });
         let keys = (0..keys).map(|index| Key::new(index, kinds[index % kinds.len()]));
-        Plan {
+        RunPlan {
             replication: 3,
             // These scenarios test hinted handoff, so it must work without anti-entropy.
-            compare_interval: None,
+            repair_interval: None,
             flush_gap: None,
-            ends_by_comparing: false,
+            ends_with_repair: false,
             hint_bytes_max: None,
             has_idle_ticks: true,
-            weather: fair_weather(),
+            network_conditions: good_network(),
             slow_commits_per_mille: 2,
             keys: keys.collect(),
             is_quorum_only: true,
@@ -474,81 +496,81 @@ impl Plan {
     }
 
     /// Whether the plan has no faults other than a slow and lossy network.
-    pub(crate) fn is_calm(&self) -> bool {
+    pub(crate) fn is_fault_free(&self) -> bool {
         self.faults.is_empty() && self.split.is_none()
     }
 
     /// Whether wall clocks stay within the allowed drift of each other.
     pub(crate) fn clocks_are_close(&self) -> bool {
-        self.are_most_clocks_right() && !self.faults.contains(&FaultKind::ClockJumps)
+        self.are_most_clocks_correct() && !self.faults.contains(&FaultKind::ClockJumps)
     }
 
     /// Whether most wall clocks stay within the allowed drift.
-    pub(crate) fn are_most_clocks_right(&self) -> bool {
+    pub(crate) fn are_most_clocks_correct(&self) -> bool {
         !self.faults.contains(&FaultKind::ClockStorms)
     }
 
     /// The options with which nodes open their stores.
     pub(crate) fn store_options(&self) -> StoreOptions {
-        let usual = StoreOptions::new("");
+        let defaults = StoreOptions::new("");
         StoreOptions {
             fsync: self.fsync,
             row_cache_bytes: self.row_cache_bytes,
-            hint_bytes_max: self.hint_bytes_max.unwrap_or(usual.hint_bytes_max),
+            hint_bytes_max: self.hint_bytes_max.unwrap_or(defaults.hint_bytes_max),
             large_elements: LARGE_ELEMENTS,
-            ..usual
+            ..defaults
         }
     }
 }
 
 /// Chooses the time between flushes. Uses a separate random stream, and disables flushes under a planted bug,
 /// so that existing seeds keep their behavior.
-fn flush_gap(seed: u64, duration: Micros, options: Options) -> Option<std::ops::Range<Micros>> {
+fn flush_gap(seed: u64, duration: Micros, options: SimulationOptions) -> Option<std::ops::Range<Micros>> {
     let mut random = Random::new(mix(seed ^ 0x666c_7573));
     let is_flushing = options.mutation.is_none() && random.chance(250);
     let longest = (duration / random.within(2..20)).max(2 * SECOND);
     is_flushing.then_some(SECOND..longest)
 }
 
-fn fair_weather() -> Weather {
-    Weather {
+fn good_network() -> NetworkConditions {
+    NetworkConditions {
         latency: 100,
         jitter: 2 * MS,
         tail_per_mille: 5,
         tail: 20 * MS,
         loss_per_mille: 1,
-        repeats_per_mille: 0,
-        refused_per_myriad: 0,
+        duplicates_per_mille: 0,
+        queue_full_per_10k: 0,
     }
 }
 
 /// Chooses the network conditions. With unbounded queues, no message is rejected because of a full queue.
-fn weather(random: &mut Random, is_kind: bool) -> Weather {
+fn network_conditions(random: &mut Random, has_unbounded_queues: bool) -> NetworkConditions {
     let (latency, jitter) = random.pick(&[(50, 200), (100, 2 * MS), (5 * MS, 5 * MS), (20 * MS, 60 * MS)]);
-    Weather {
+    NetworkConditions {
         latency,
         jitter,
         tail_per_mille: random.pick(&[0, 5, 30]),
         tail: random.pick(&[20 * MS, 200 * MS, 3 * SECOND]),
         loss_per_mille: random.pick(&[0, 0, 10, 50, 200]),
-        repeats_per_mille: random.pick(&[0, 0, 10, 100]),
-        refused_per_myriad: if is_kind { 0 } else { random.pick(&[0, 0, 5, 50]) },
+        duplicates_per_mille: random.pick(&[0, 0, 10, 100]),
+        queue_full_per_10k: if has_unbounded_queues { 0 } else { random.pick(&[0, 0, 5, 50]) },
     }
 }
 
 /// A few keys of every kind, so that operations contend on them.
 fn keys(random: &mut Random) -> Vec<Key> {
-    let kinds = Kind::ALL.into_iter().flat_map(|kind| {
+    let kinds = KeyKind::ALL.into_iter().flat_map(|kind| {
         let count = random.within(1..5) as usize;
-        std::iter::repeat_n(kind, count).collect::<Vec<Kind>>()
+        std::iter::repeat_n(kind, count).collect::<Vec<KeyKind>>()
     });
-    let kinds: Vec<Kind> = kinds.collect();
+    let kinds: Vec<KeyKind> = kinds.collect();
     kinds.into_iter().enumerate().map(|(index, kind)| Key::new(index, kind)).collect()
 }
 
 /// Many keys, so that most are not written again after the faults end and their convergence depends on hints.
 fn sparse_keys() -> Vec<Key> {
-    (0..SPARSE_KEYS).map(|index| Key::new(index, Kind::Register)).collect()
+    (0..SPARSE_KEYS).map(|index| Key::new(index, KeyKind::Register)).collect()
 }
 
 /// A nonempty random subset of `kinds`.

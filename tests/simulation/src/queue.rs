@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_by_order_of_scheduling() {
+    fn events_are_ordered_by_time_then_by_scheduling_order() {
         let mut queue = Queue::new();
         for (at, name) in [(30, 'c'), (10, 'a'), (30, 'd'), (20, 'b')] {
             queue.at(at, name);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_tells_histories_apart() {
+    fn different_traces_have_different_hashes() {
         let run = |times: [u64; 2], bytes: &[u8]| {
             let mut queue = Queue::new();
             times.iter().for_each(|&at| queue.at(at, ()));

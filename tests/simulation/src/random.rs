@@ -26,7 +26,7 @@ impl Random {
     }
 
     /// A log-uniform number in `range`: values around 10 are as likely as values around 1,000.
-    pub(crate) fn skewed(&mut self, range: Range<u64>) -> u64 {
+    pub(crate) fn log_uniform(&mut self, range: Range<u64>) -> u64 {
         let doublings = u64::from((range.end / range.start.max(1)).max(1).ilog2()) + 1;
         let low = range.start.max(1) << self.below(doublings);
         self.within(low..(low * 2).min(range.end)).clamp(range.start, range.end)
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_gives_one_sequence_and_two_seeds_two() {
+    fn the_seed_determines_the_sequence() {
         let draw = |seed| {
             let mut random = Random::new(seed);
             (0..8).map(|_| random.next()).collect::<Vec<u64>>()
@@ -72,7 +72,7 @@ mod tests {
         let mut random = Random::new(1);
         for _ in 0..10_000 {
             assert!((5..9).contains(&random.within(5..9)));
-            assert!((10..=5_000).contains(&random.skewed(10..5_000)));
+            assert!((10..=5_000).contains(&random.log_uniform(10..5_000)));
             assert_eq!(random.within(4..4), 4);
         }
         assert_eq!(random.below(0), 0);

@@ -3,16 +3,16 @@
 use std::fmt;
 
 use crate::checkers::Checkers;
-use crate::checkers::convergence::Agreement;
-use crate::history::{End, Operation};
-use crate::plan::Plan;
+use crate::checkers::convergence::ConvergenceCounts;
+use crate::environment::Env;
+use crate::history::{Operation, OperationStatus};
+use crate::plan::RunPlan;
 use crate::queue::HOUR;
-use crate::refusals::Refusals;
-use crate::surroundings::Env;
+use crate::rejections::RejectionCounts;
 
 /// The statistics of one run, or the sum of several.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Report {
+pub struct SimulationReport {
     pub runs: u64,
     /// The total number of nodes.
     pub nodes: u64,
@@ -28,21 +28,21 @@ pub struct Report {
     /// Operations that were rejected before anything was sent.
     pub unavailable: u64,
     /// The rejected operations, by cause.
-    pub refusals: Refusals,
+    pub rejections: RejectionCounts,
     /// Operations that timed out.
     pub timed_out: u64,
     /// Operations whose node stopped.
     pub lost: u64,
     /// Operations that their clients abandoned.
-    pub given_up: u64,
+    pub abandoned: u64,
     /// Versions assigned.
-    pub stamps: u64,
+    pub versions_assigned: u64,
     /// Batches committed.
     pub commits: u64,
     /// Faults injected.
-    pub strikes: u64,
+    pub faults_injected: u64,
     /// Process crashes.
-    pub stops: u64,
+    pub crashes: u64,
     /// Batches lost in power failures.
     pub batches_lost: u64,
     /// Disks that were replaced by empty ones.
@@ -50,24 +50,24 @@ pub struct Report {
     /// Stores that stopped accepting writes because their disk failed.
     pub poisoned: u64,
     /// Messages rejected because their sender's clock was too far ahead.
-    pub clock_refusals: u64,
+    pub clock_rejections: u64,
     /// Acknowledged writes that lost to earlier ones, because some clock was further ahead than allowed.
-    pub overtaken: u64,
+    pub superseded_writes: u64,
     /// How often a node that started with too few peers used a wrong time, although most clocks were correct.
-    pub strays: u64,
+    pub undetected_clock_errors: u64,
     /// How often a disk became full.
-    pub fillings: u64,
+    pub disks_filled: u64,
     /// How often a node marked a peer as down.
     pub suspicions: u64,
     /// How often a worker marked a peer as unresponsive because its link had stalled.
-    pub silences: u64,
+    pub link_stalls: u64,
     /// Records sent by hinted handoff.
     pub replayed: u64,
     /// Expired rows swept.
     pub swept: u64,
     pub purged: u64,
     /// Expired members that rejoined empty.
-    pub lapses: u64,
+    pub expired_members: u64,
     /// Ring transition steps that were decided.
     pub ring_changes: u64,
     /// Database flushes that were started.
@@ -77,59 +77,59 @@ pub struct Report {
     /// Transactions that were committed, rejected, and in doubt.
     pub transactions: [u64; 3],
     /// Transaction retries.
-    pub transactions_repeated: u64,
+    pub transaction_retries: u64,
     /// Client-side cache entries created.
-    pub copies: u64,
+    pub cache_entries: u64,
     /// Client-side cache entries invalidated.
-    pub copies_dropped: u64,
+    pub invalidations: u64,
     /// Anti-entropy sessions that completed.
-    pub exchanges: u64,
+    pub repair_sessions: u64,
     /// Rows that anti-entropy sessions sent.
-    pub exchanged: u64,
+    pub rows_repaired: u64,
     /// Keys whose newest row hinted handoff alone had to deliver to every replica, and did.
-    pub owed: u64,
+    pub keys_handed_off: u64,
     /// Operations on strings that passed the linearizability check.
-    pub judged: u64,
+    pub linearizable_operations: u64,
     /// Replica agreement after healing, before every key was read at ALL.
-    pub before_reads: Agreement,
+    pub before_reads: ConvergenceCounts,
 }
 
-impl Report {
-    pub(crate) fn new(plan: &Plan) -> Report {
-        Report { runs: 1, nodes: plan.nodes as u64, ..Report::default() }
+impl SimulationReport {
+    pub(crate) fn new(plan: &RunPlan) -> SimulationReport {
+        SimulationReport { runs: 1, nodes: plan.nodes as u64, ..SimulationReport::default() }
     }
 
     pub(crate) fn count(&mut self, operation: &Operation) {
         self.operations += 1;
         match operation.end {
-            End::Done | End::Refused => self.done += 1,
-            End::Unavailable | End::Overloaded => self.unavailable += 1,
-            End::TimedOut => self.timed_out += 1,
-            End::Lost => self.lost += 1,
-            End::Pending => {}
+            OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
+            OperationStatus::Unavailable | OperationStatus::Overloaded => self.unavailable += 1,
+            OperationStatus::TimedOut => self.timed_out += 1,
+            OperationStatus::Lost => self.lost += 1,
+            OperationStatus::Pending => {}
         }
     }
 
-    pub(crate) fn finish(&mut self, env: &Env, checkers: &Checkers, strikes: u64) {
-        self.overtaken = checkers.overtaken;
+    pub(crate) fn finish(&mut self, env: &Env, checkers: &Checkers, faults_injected: u64) {
+        self.superseded_writes = checkers.superseded_writes;
         self.hash = env.queue.hash();
         self.hours = env.queue.now() as f64 / HOUR as f64;
-        self.stamps = env.journal.stamps();
+        self.versions_assigned = env.journal.rows_created();
         self.commits = env.commits;
-        self.strays = env.strays;
+        self.undetected_clock_errors = env.undetected_clock_errors;
         self.suspicions = env.suspicions;
-        self.silences = env.silences;
-        self.fillings = env.fillings;
+        self.link_stalls = env.link_stalls;
+        self.disks_filled = env.disks_filled;
         self.replayed = env.replayed;
         self.swept = env.swept;
         self.purged = env.purged;
-        self.exchanges = env.exchanges;
-        self.exchanged = env.exchanged;
-        self.strikes = strikes;
+        self.repair_sessions = env.repair_sessions;
+        self.rows_repaired = env.rows_repaired;
+        self.faults_injected = faults_injected;
     }
 
     /// Adds another run.
-    pub fn add(&mut self, other: &Report) {
+    pub fn add(&mut self, other: &SimulationReport) {
         self.runs += other.runs;
         self.nodes += other.nodes;
         self.hash ^= other.hash;
@@ -138,44 +138,44 @@ impl Report {
         self.operations += other.operations;
         self.done += other.done;
         self.unavailable += other.unavailable;
-        self.refusals.add(&other.refusals);
+        self.rejections.add(&other.rejections);
         self.timed_out += other.timed_out;
         self.lost += other.lost;
-        self.given_up += other.given_up;
-        self.stamps += other.stamps;
+        self.abandoned += other.abandoned;
+        self.versions_assigned += other.versions_assigned;
         self.commits += other.commits;
-        self.strikes += other.strikes;
-        self.stops += other.stops;
+        self.faults_injected += other.faults_injected;
+        self.crashes += other.crashes;
         self.batches_lost += other.batches_lost;
         self.disks_lost += other.disks_lost;
         self.poisoned += other.poisoned;
-        self.clock_refusals += other.clock_refusals;
-        self.overtaken += other.overtaken;
-        self.strays += other.strays;
+        self.clock_rejections += other.clock_rejections;
+        self.superseded_writes += other.superseded_writes;
+        self.undetected_clock_errors += other.undetected_clock_errors;
         self.suspicions += other.suspicions;
-        self.silences += other.silences;
-        self.fillings += other.fillings;
+        self.link_stalls += other.link_stalls;
+        self.disks_filled += other.disks_filled;
         self.replayed += other.replayed;
-        self.copies += other.copies;
-        self.copies_dropped += other.copies_dropped;
-        self.owed += other.owed;
+        self.cache_entries += other.cache_entries;
+        self.invalidations += other.invalidations;
+        self.keys_handed_off += other.keys_handed_off;
         self.swept += other.swept;
         self.purged += other.purged;
-        self.lapses += other.lapses;
+        self.expired_members += other.expired_members;
         self.ring_changes += other.ring_changes;
         self.flushes += other.flushes;
         self.flushed += other.flushed;
         self.transactions.iter_mut().zip(other.transactions).for_each(|(sum, more)| *sum += more);
-        self.transactions_repeated += other.transactions_repeated;
-        self.exchanges += other.exchanges;
-        self.exchanged += other.exchanged;
-        self.judged += other.judged;
+        self.transaction_retries += other.transaction_retries;
+        self.repair_sessions += other.repair_sessions;
+        self.rows_repaired += other.rows_repaired;
+        self.linearizable_operations += other.linearizable_operations;
         self.before_reads.equal += other.before_reads.equal;
         self.before_reads.different += other.before_reads.different;
     }
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for SimulationReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
@@ -190,16 +190,16 @@ impl fmt::Display for Report {
             self.unavailable,
             self.timed_out,
             self.lost,
-            self.given_up,
-            self.judged
+            self.abandoned,
+            self.linearizable_operations
         )?;
-        writeln!(f, "{}", self.refusals)?;
-        let [committed, refused, in_doubt] = self.transactions;
+        writeln!(f, "{}", self.rejections)?;
+        let [committed, rejected, in_doubt] = self.transactions;
         if committed > 0 {
-            let repeated = self.transactions_repeated;
+            let retries = self.transaction_retries;
             writeln!(
                 f,
-                "transactions: {committed} committed, {refused} rejected, {in_doubt} in doubt; {repeated} retries"
+                "transactions: {committed} committed, {rejected} rejected, {in_doubt} in doubt; {retries} retries"
             )?;
         }
         writeln!(
@@ -207,17 +207,17 @@ impl fmt::Display for Report {
             "faults: {} injected, {} crashes, {} batches lost in power failures; {} disks lost, {} failed and {} full; \
              {} messages rejected for clock drift, {} writes superseded by earlier ones ({} undetected clock errors); \
              peers were marked down {} times and unresponsive {} times",
-            self.strikes,
-            self.stops,
+            self.faults_injected,
+            self.crashes,
             self.batches_lost,
             self.disks_lost,
             self.poisoned,
-            self.fillings,
-            self.clock_refusals,
-            self.overtaken,
-            self.strays,
+            self.disks_filled,
+            self.clock_rejections,
+            self.superseded_writes,
+            self.undetected_clock_errors,
             self.suspicions,
-            self.silences
+            self.link_stalls
         )?;
         write!(
             f,
@@ -225,21 +225,21 @@ impl fmt::Display for Report {
              {} of {} flushes acknowledged, {} rows sent in {} anti-entropy sessions, {} ring decisions, \
              {} client-side cache entries ({} invalidated); after healing, {} keys had converged \
              ({} were required to), and {} more converged later",
-            self.stamps,
+            self.versions_assigned,
             self.commits,
             self.replayed,
             self.swept,
             self.purged,
-            self.lapses,
+            self.expired_members,
             self.flushed,
             self.flushes,
-            self.exchanged,
-            self.exchanges,
+            self.rows_repaired,
+            self.repair_sessions,
             self.ring_changes,
-            self.copies,
-            self.copies_dropped,
+            self.cache_entries,
+            self.invalidations,
             self.before_reads.equal,
-            self.owed,
+            self.keys_handed_off,
             self.before_reads.different
         )
     }

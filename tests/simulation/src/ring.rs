@@ -5,39 +5,39 @@
 use std::sync::Arc;
 
 use gyre_cluster::message::Message;
-use gyre_cluster::topology::{Order, Topology};
+use gyre_cluster::topology::{Directive, Topology};
 use gyre_storage::{Hlc, Version};
 
-use crate::clock::truth_ms;
+use crate::clock::true_time_ms;
 use crate::fault::FaultEvent;
 use crate::node::{Process, node_id};
 use crate::queue::{MINUTE, Micros, SECOND};
 use crate::world::World;
 
 /// The deadline for a transition after all faults have ended. Fences may have to be forced at each step.
-const CHANGED_TIME_MAX: Micros = 10 * MINUTE;
+const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
 /// The time between two operator orders.
 const GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
 
 impl World {
     /// Submits a random topology order through a random node, and schedules the next one.
-    pub(crate) fn order_something(&mut self) {
+    pub(crate) fn request_random_ring_change(&mut self) {
         if self.is_healing {
             return;
         }
         let (node, member) = (self.env.random.index(self.plan.nodes), self.env.random.index(self.plan.nodes));
         let (choice, vnodes) = (self.env.random.below(10), self.env.random.within(4..16) as u32);
-        self.order(node, |topology, at| match choice {
-            0..4 => drop(topology.order(node_id(member), at, Order::Leave { is_dead: false })),
-            4..9 => drop(topology.order(node_id(member), at, Order::Own { rack: None, vnodes })),
-            _ => topology.order_no_change(at),
+        self.request_ring_change(node, |topology, at| match choice {
+            0..4 => drop(topology.set_directive(node_id(member), at, Directive::Leave { is_dead: false })),
+            4..9 => drop(topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes })),
+            _ => topology.cancel_pending_changes(at),
         });
         let gap = self.env.random.within(GAP);
-        self.later(gap, FaultEvent::Order);
+        self.schedule_fault(gap, FaultEvent::RingChange);
     }
 
     /// Applies `change` to the topology document of `node`, if it is running.
-    pub(crate) fn order(&mut self, node: usize, change: impl FnOnce(&mut Topology, Version)) {
+    pub(crate) fn request_ring_change(&mut self, node: usize, change: impl FnOnce(&mut Topology, Version)) {
         let Some(Process { topology, hlc, .. }) = &self.nodes[node].process else { return };
         let mut topology = topology.clone();
         change(&mut topology, Version { hlc: hlc.now(), node: node_id(node).0 });
@@ -46,18 +46,18 @@ impl World {
 
     /// Orders all nodes to become owners. The order is submitted on every node, because nodes that have left
     /// receive no updates.
-    pub(crate) fn order_all(&mut self) -> Result<(), String> {
-        if !self.plan.is_changing {
+    pub(crate) fn make_all_nodes_owners(&mut self) -> Result<(), String> {
+        if !self.plan.has_ring_changes {
             return Ok(());
         }
         // Wait until all nodes are running.
         self.run_until(self.env.queue.now() + 5 * SECOND)?;
         let nodes = self.plan.nodes;
-        let at = Version { hlc: Hlc::from_millis(truth_ms(self.env.queue.now())), node: u64::MAX };
+        let at = Version { hlc: Hlc::from_millis(true_time_ms(self.env.queue.now())), node: u64::MAX };
         for node in 0..nodes {
-            self.order(node, |topology, _| {
+            self.request_ring_change(node, |topology, _| {
                 for member in 0..nodes {
-                    topology.order(node_id(member), at, Order::Own { rack: None, vnodes: 8 });
+                    topology.set_directive(node_id(member), at, Directive::Own { rack: None, vnodes: 8 });
                 }
             });
         }
@@ -65,26 +65,26 @@ impl World {
     }
 
     /// Runs until all nodes are owners, then makes the checkers use that ring.
-    pub(crate) fn settle_ring(&mut self) -> Result<(), String> {
-        if !self.plan.is_changing {
+    pub(crate) fn wait_for_final_ring(&mut self) -> Result<(), String> {
+        if !self.plan.has_ring_changes {
             return Ok(());
         }
-        let end = self.env.queue.now() + CHANGED_TIME_MAX;
-        while let Some(what) = self.what_changes() {
+        let end = self.env.queue.now() + TRANSITION_TIME_MAX;
+        while let Some(message) = self.ring_transition_blocker() {
             if self.env.queue.now() > end {
-                return Err(what);
+                return Err(message);
             }
             self.run_until(self.env.queue.now() + SECOND)?;
         }
         let Some(process) = &self.nodes[0].process else { return Ok(()) };
         self.report.ring_changes += process.topology.plan.epoch - 1;
-        self.ring = Arc::clone(&process.rings.present);
-        self.checkers.follow(&self.ring, &self.env);
+        self.ring = Arc::clone(&process.rings.current);
+        self.checkers.update_replicas(&self.ring, &self.env);
         Ok(())
     }
 
     /// Describes why the nodes have not all reached the final ring, or returns `None` if they have.
-    pub(crate) fn what_changes(&self) -> Option<String> {
+    pub(crate) fn ring_transition_blocker(&self) -> Option<String> {
         let processes = || self.nodes.iter().filter_map(|node| Some((node.index, node.process.as_ref()?)));
         let (_, first) = processes().next()?;
         let plan = &first.topology.plan;
@@ -103,9 +103,9 @@ impl World {
     }
 
     /// Sends the topology document to a newly connected peer, as the server does.
-    pub(crate) fn tell_peer(&mut self, owner: usize, peer: usize) {
+    pub(crate) fn send_topology(&mut self, owner: usize, peer: usize) {
         let Some(Process { topology, .. }) = &self.nodes[owner].process else { return };
-        if self.plan.is_changing {
+        if self.plan.has_ring_changes {
             let bytes = topology.encode();
             self.nodes[owner].send(
                 &mut self.env,

@@ -5,37 +5,37 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use crate::plan::{Options, Plan};
-use crate::report::Report;
+use crate::plan::{RunPlan, SimulationOptions};
+use crate::report::SimulationReport;
 use crate::world::World;
 
 /// A seed whose run violated an invariant or panicked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct SeedFailure {
     pub seed: u64,
     /// A description of the violation or panic.
-    pub what: String,
+    pub message: String,
 }
 
 /// Runs one seed.
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation, or the run panics.
-pub fn run_seed(seed: u64, options: Options) -> Result<Report, Failure> {
+pub fn run_seed(seed: u64, options: SimulationOptions) -> Result<SimulationReport, SeedFailure> {
     let plan = match options {
-        Options { is_purging: true, .. } => Plan::purging,
-        Options { is_changing: true, .. } => Plan::changing,
-        Options { is_tracking: true, .. } => Plan::tracking,
-        Options { is_transacting: true, .. } => Plan::transacting,
-        _ => Plan::new,
+        SimulationOptions { has_tombstone_gc: true, .. } => RunPlan::for_tombstone_gc,
+        SimulationOptions { has_ring_changes: true, .. } => RunPlan::for_ring_changes,
+        SimulationOptions { has_client_caching: true, .. } => RunPlan::for_client_caching,
+        SimulationOptions { has_transactions: true, .. } => RunPlan::for_transactions,
+        _ => RunPlan::new,
     };
     let run = || World::new(plan(seed, options)).run();
     match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(result) => result.map_err(|what| Failure { seed, what }),
+        Ok(result) => result.map_err(|message| SeedFailure { seed, message }),
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-            Err(Failure { seed, what: format!("panic: {}", text.unwrap_or_default()) })
+            Err(SeedFailure { seed, message: format!("panic: {}", text.unwrap_or_default()) })
         }
     }
 }
@@ -46,13 +46,13 @@ pub fn run_seed(seed: u64, options: Options) -> Result<Report, Failure> {
 /// The failure with the lowest seed among those that were run.
 pub fn run_seeds(
     seeds: std::ops::Range<u64>,
-    options: Options,
+    options: SimulationOptions,
     threads: usize,
-    done: impl Fn(u64, &Report) + Sync,
-) -> Result<Report, Failure> {
+    on_success: impl Fn(u64, &SimulationReport) + Sync,
+) -> Result<SimulationReport, SeedFailure> {
     let next = AtomicU64::new(seeds.start);
     let has_failed = AtomicBool::new(false);
-    let total = Mutex::new(Report::default());
+    let total = Mutex::new(SimulationReport::default());
     let failures = Mutex::new(Vec::new());
     let work = || {
         while !has_failed.load(Ordering::Relaxed) {
@@ -62,7 +62,7 @@ pub fn run_seeds(
             }
             match run_seed(seed, options) {
                 Ok(report) => {
-                    done(seed, &report);
+                    on_success(seed, &report);
                     total.lock().expect("no thread panics while it holds the lock").add(&report);
                 }
                 Err(failure) => {
@@ -78,7 +78,7 @@ pub fn run_seeds(
         }
     });
     let mut failures = failures.into_inner().expect("no thread panicked while it held the lock");
-    failures.sort_by_key(|failure: &Failure| failure.seed);
+    failures.sort_by_key(|failure: &SeedFailure| failure.seed);
     match failures.into_iter().next() {
         Some(failure) => Err(failure),
         None => Ok(total.into_inner().expect("no thread panicked while it held the lock")),
@@ -86,7 +86,7 @@ pub fn run_seeds(
 }
 
 /// The command line that reproduces the run of `seed`.
-pub fn replay_command(seed: u64, options: Options) -> String {
+pub fn replay_command(seed: u64, options: SimulationOptions) -> String {
     let mut command = format!("cargo run -p gyre-simulation --bin simulate -- --seed {seed}");
     if let Some(nodes) = options.nodes {
         command.push_str(&format!(" --nodes {nodes}"));
@@ -94,16 +94,16 @@ pub fn replay_command(seed: u64, options: Options) -> String {
     if let Some(hours) = options.hours {
         command.push_str(&format!(" --hours {hours}"));
     }
-    if options.is_purging {
+    if options.has_tombstone_gc {
         command.push_str(" --purge");
     }
-    if options.is_changing {
+    if options.has_ring_changes {
         command.push_str(" --ring");
     }
-    if options.is_tracking {
+    if options.has_client_caching {
         command.push_str(" --copies");
     }
-    if options.is_transacting {
+    if options.has_transactions {
         command.push_str(" --transactions");
     }
     if let Some(mutation) = options.mutation {

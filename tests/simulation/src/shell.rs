@@ -2,35 +2,35 @@
 //! latency.
 
 use gyre_cluster::clock::HybridClock;
-use gyre_cluster::coordinator::{Claim, LinkId, Lock, OpId, Shell, Tag, Ticket};
+use gyre_cluster::coordinator::{LinkId, LockRequest, LockResult, OpId, Shell, Tag, Ticket};
 use gyre_cluster::key::KeyBuf;
 use gyre_cluster::message::{CasMode, HintTargets, Message, Reason, RequestId, ScanRange};
-use gyre_cluster::modify::Crowd;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
+use gyre_cluster::rmw::SiblingAlert;
 use gyre_cluster::time::MonoMicros;
 use gyre_cluster::topology::Databases;
 use gyre_cluster::transaction::Intent;
 use gyre_cluster::transaction::paxos::PaxosRequest;
-use gyre_storage::{Cell, Extent, Hlc, KeyRef, Record, Row, Slot, SlotSet, Store, UnixMillis, Version};
+use gyre_storage::{Cell, Hlc, KeyRef, Projection, Record, Row, Slot, SlotSet, Store, UnixMillis, Version};
 
-use crate::checkers::owed::Promise;
-use crate::commit::{Pending, Waiting};
-use crate::event::{Event, Local};
+use crate::checkers::handoff::PendingHint;
+use crate::commit::{CommitWaiter, PendingCommit};
+use crate::environment::Env;
+use crate::event::{Event, WorkerEvent};
 use crate::history::Key;
 use crate::mutation::{Distortion, Mutation};
-use crate::network::{LinkIndex, WorkerAt};
+use crate::network::{LinkIndex, WorkerAddress};
 use crate::node::{Locks, node_id};
 use crate::queue::{MS, Micros, SECOND};
-use crate::surroundings::Env;
 
 /// The maximum commit latency of the slowest disk.
 const COMMIT_TIME_MAX: Micros = 5 * SECOND;
 
 /// The environment of one worker's coordinator, for one input.
 pub(crate) struct SimShell<'a> {
-    pub(crate) at: WorkerAt,
+    pub(crate) at: WorkerAddress,
     pub(crate) boot: u32,
     /// The highest reading of the node's wall clock so far.
     pub(crate) latest_wall_ms: u64,
@@ -38,32 +38,32 @@ pub(crate) struct SimShell<'a> {
     pub(crate) hlc: &'a HybridClock,
     pub(crate) locks: &'a mut Locks,
     pub(crate) distortion: &'a mut Distortion,
-    pub(crate) pending: &'a mut Pending,
-    pub(crate) disk_slowness: u64,
+    pub(crate) pending: &'a mut PendingCommit,
+    pub(crate) disk_slowdown: u64,
     /// The version of the last row that this node created in this call.
-    pub(crate) stamped: Option<Version>,
+    pub(crate) last_version: Option<Version>,
     pub(crate) env: &'a mut Env,
 }
 
 impl SimShell<'_> {
-    pub(crate) fn later(&mut self, delay: Micros, local: Local) {
-        let event = Event::Worker { at: self.at, boot: self.boot, local };
+    pub(crate) fn schedule(&mut self, delay: Micros, payload: WorkerEvent) {
+        let event = Event::Worker { at: self.at, boot: self.boot, payload };
         self.env.queue.after(delay, event);
     }
 
-    fn disk_delay(&mut self, most: Micros) -> Micros {
-        self.env.random.below(most) * self.disk_slowness
+    fn disk_delay(&mut self, delay_max: Micros) -> Micros {
+        self.env.random.below(delay_max) * self.disk_slowdown
     }
 
     /// The record of `key` as this node would return it, or `None` if the disk has failed.
     pub(crate) fn read_store(&mut self, key: KeyRef<'_>) -> Option<Record> {
         let record = self.store.read(key).ok()?;
-        self.note_held(key, &record);
+        self.record_stored(key, &record);
         Some(self.distortion.read(key, record))
     }
 
     /// Records that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may then acknowledge them.
-    fn note_held(&mut self, key: KeyRef<'_>, record: &Record) {
+    fn record_stored(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.stored(self.at.node, [row], self.env.queue.now());
     }
@@ -71,129 +71,125 @@ impl SimShell<'_> {
     /// Whether the read would report that the key has a large, uncached collection. If so, loads the
     /// collection.
     pub(crate) fn is_too_large(&mut self, key: KeyRef<'_>) -> bool {
-        let is_too_large =
-            key.extent == Extent::Ready && matches!(self.store.read_ready(key, true), Ok(None));
+        let is_too_large = key.projection == Projection::WholeIfReady
+            && matches!(self.store.read_unless_large(key, true), Ok(None));
         is_too_large && self.store.warm(key).is_ok()
     }
 
     /// Schedules the commit of the current batch, unless it is already scheduled.
     fn open_batch(&mut self) {
-        if std::mem::replace(&mut self.pending.is_open, true) {
+        if std::mem::replace(&mut self.pending.is_scheduled, true) {
             return;
         }
         let now = self.env.queue.now();
-        let delay = (self.env.commit_time() * self.disk_slowness).min(COMMIT_TIME_MAX);
+        let delay = (self.env.commit_time() * self.disk_slowdown).min(COMMIT_TIME_MAX);
         self.pending.last_commit_at = self.pending.last_commit_at.max(now + delay);
         let wait = self.pending.last_commit_at - now;
-        self.later(wait, Local::Commit);
+        self.schedule(wait, WorkerEvent::Commit);
         if self.env.mutation == Some(Mutation::AckBeforeApply) {
-            self.later(wait / 2, Local::EarlyAcknowledgement);
+            self.schedule(wait / 2, WorkerEvent::EarlyAcknowledgment);
         }
     }
 
     /// Records an operation that waits for a row of the batch.
-    fn note_pending(&mut self, waiting: Waiting, row: &Row<'_>) {
+    fn add_waiter(&mut self, waiter: CommitWaiter, row: &Row<'_>) {
         self.env.journal.stored(row);
         self.pending.row_ids.push((row.key.hash64(), row.version));
-        self.pending.waiting.push(waiting);
+        self.pending.waiters.push(waiter);
         if self.distortion.wants_rows() {
-            self.pending.rows.push((row.key.key.to_vec(), Record::of_row(row)));
+            self.pending.rows.push((row.key.key.to_vec(), Record::from_row(row)));
         }
     }
 
     /// Records a row that this node coordinates. This includes repairs, whose rows are already in the
     /// journal.
-    fn note_stamped(&mut self, row: &Row<'_>) {
-        self.stamped = Some(row.version);
+    fn record_coordinated(&mut self, row: &Row<'_>) {
+        self.last_version = Some(row.version);
         if row.version.node == node_id(self.at.node).0 {
             // The server persists the clock before it sends any output of the event-loop iteration.
             let _ = self.store.persist_clock(row.version.hlc);
         }
         let now = self.env.queue.now();
-        self.env.journal.stamped(row, self.at.node, self.latest_wall_ms, now);
+        self.env.journal.record_sent(row, self.at.node, self.latest_wall_ms, now);
     }
 }
 
 impl Shell for SimShell<'_> {
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
-        if let Message::Apply { row, .. } | Message::Change { row, .. } = message {
-            self.note_stamped(row);
+        if let Message::Apply { row, .. } | Message::Cas { row, .. } = message {
+            self.record_coordinated(row);
         }
-        if let Message::KeepHint { target, key, missed } = *message
-            && let Some(promise) = promise(target, key, missed)
+        if let Message::StoreHint { target, key, missed } = *message
+            && let Some(pending_hint) = pending_hint(target, key, missed)
         {
-            self.env.owed.ask(promise);
+            self.env.handoff.hint_requested(pending_hint);
         }
         let distorted;
         let message = match (message, self.env.mutation) {
             (
-                &Message::Modify {
-                    request,
-                    key,
-                    asked_at,
-                    former_primary,
-                    may_fail_over,
-                    levels,
-                    modify,
-                    ..
+                &Message::Rmw {
+                    request, key, requested_at, former_primary, may_fail_over, levels, rmw, ..
                 },
                 Some(Mutation::DeadlineIgnored),
             ) => {
                 let deadline = UnixMillis(u64::MAX);
-                distorted = Message::Modify {
+                distorted = Message::Rmw {
                     request,
                     key,
                     deadline,
-                    asked_at,
+                    requested_at,
                     former_primary,
                     may_fail_over,
                     levels,
-                    modify,
+                    rmw,
                 };
                 &distorted
             }
             (
-                &Message::Modify {
+                &Message::Rmw {
                     request,
                     key,
                     deadline,
-                    asked_at,
+                    requested_at,
                     levels,
-                    modify,
+                    rmw,
                     former_primary: Some(_),
                     may_fail_over,
                 },
-                Some(Mutation::TakenOverDone),
+                Some(Mutation::FailoverRunsTwice),
             ) => {
                 let former_primary = None;
-                distorted = Message::Modify {
+                distorted = Message::Rmw {
                     request,
                     key,
                     deadline,
-                    asked_at,
+                    requested_at,
                     former_primary,
                     may_fail_over,
                     levels,
-                    modify,
+                    rmw,
                 };
                 &distorted
             }
-            (&Message::Change { request, mode: CasMode::Store, row, .. }, Some(Mutation::ApartIgnored)) => {
+            (
+                &Message::Cas { request, mode: CasMode::Store, row, .. },
+                Some(Mutation::CasConflictIgnored),
+            ) => {
                 distorted = Message::Apply { request, row, hints: HintTargets::NONE };
                 &distorted
             }
-            (Message::Change { row, .. }, Some(Mutation::LeaderFirst)) => {
-                self.apply(Ticket::Nobody, row);
+            (Message::Cas { row, .. }, Some(Mutation::PrimaryFirst)) => {
+                self.apply(Ticket::Ignored, row);
                 message
             }
             (Message::Prepare { bytes, .. }, Some(Mutation::CoordinatorFirst)) => {
                 for part in Intent::decode(bytes).expect("a sent intent is well-formed").parts {
-                    part.rows.rows(part.key()).for_each(|row| self.apply(Ticket::Nobody, &row));
+                    part.rows.rows(part.key()).for_each(|row| self.apply(Ticket::Ignored, &row));
                 }
                 message
             }
             (
-                &Message::Change { request, mode: CasMode::Store, row, .. },
+                &Message::Cas { request, mode: CasMode::Store, row, .. },
                 Some(Mutation::IncrementUnchecked),
             ) if matches!(row.cell, Cell::Counter { .. }) => {
                 distorted = Message::Apply { request, row, hints: HintTargets::NONE };
@@ -212,26 +208,25 @@ impl Shell for SimShell<'_> {
             // the event-loop iteration.
             let _ = self.store.persist_clock(self.hlc.now());
         }
-        let Env { queue, random, network, names, mutation, .. } = &mut *self.env;
+        let Env { queue, random, network, node_indices: names, mutation, .. } = &mut *self.env;
         let (to, clock) = (names[&to], self.hlc.now());
         if let (Message::Repair { request, .. }, Some(Mutation::NoReadRepair)) = (message, *mutation) {
             return *request == RequestId::NONE
-                || network.pretend_answer(queue, random, self.at, to, *request, clock);
+                || network.forge_response(queue, random, self.at, to, *request, clock);
         }
-        if let (Message::Change { request, row, .. }, Some(Mutation::AcceptanceAssumed)) =
-            (message, *mutation)
+        if let (Message::Cas { request, row, .. }, Some(Mutation::AcceptanceAssumed)) = (message, *mutation)
             && row.cell == Cell::Patch
         {
-            network.pretend_answer(queue, random, self.at, to, *request, clock);
+            network.forge_response(queue, random, self.at, to, *request, clock);
         }
         network.send(queue, random, self.at, to, message, clock)
     }
 
     fn stalled_since(&mut self, peer: NodeId, now: MonoMicros) -> Option<MonoMicros> {
-        let link = LinkIndex::of(self.at, self.env.names[&peer], self.env.network.nodes);
-        let pulse = self.env.network.pulse(link);
-        let since = pulse.stalled_since();
-        if pulse.must_ask(now) {
+        let link = LinkIndex::of(self.at, self.env.node_indices[&peer], self.env.network.nodes);
+        let liveness = self.env.network.liveness(link);
+        let since = liveness.stalled_since();
+        if liveness.should_ping(now) {
             self.send(peer, &Message::Ping { nonce: now.0 });
         }
         since
@@ -248,54 +243,55 @@ impl Shell for SimShell<'_> {
     }
 
     fn may_have_newer(&self, row: &Row<'_>) -> bool {
-        self.env.mutation != Some(Mutation::OvertakenIgnored)
+        self.env.mutation != Some(Mutation::SupersededIgnored)
             && self.store.may_have_newer(row.key, row.version)
     }
 
-    fn begin_change(&mut self, key: KeyRef<'_>, version: Version) -> bool {
+    fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool {
         self.env.journal.reserved(self.at.node, key, version);
-        self.env.mutation == Some(Mutation::ChangeUnmarked) || self.store.begin_change(key, version)
+        self.env.mutation == Some(Mutation::RmwUnmarked) || self.store.begin_rmw(key, version)
     }
 
-    fn doubt(&mut self, key: KeyRef<'_>, version: Version) {
-        self.store.doubt(key, version);
+    fn mark_in_doubt(&mut self, key: KeyRef<'_>, version: Version) {
+        self.store.record_unknown_outcome(key, version);
     }
 
-    fn take_over(&mut self, key_hash: u64, asked_at: Hlc) {
-        self.store.take_over(key_hash, asked_at);
+    fn record_failover(&mut self, key_hash: u64, requested_at: Hlc) {
+        self.store.record_failover(key_hash, requested_at);
     }
 
-    fn is_taken_over(&self, key_hash: u64, asked_at: Hlc) -> bool {
-        self.env.mutation != Some(Mutation::TakenOverAccepted) && self.store.is_taken_over(key_hash, asked_at)
+    fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool {
+        self.env.mutation != Some(Mutation::OldPrimaryAccepted)
+            && self.store.is_failed_over(key_hash, requested_at)
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
         self.env.trace(format_args!("{}: stores {row:?}", self.at.node));
         match ticket {
-            Ticket::Op(_) | Ticket::Versions(_) => self.note_stamped(row),
+            Ticket::Op(_) | Ticket::Versions(_) => self.record_coordinated(row),
             Ticket::Peer { .. }
-            | Ticket::Accepted { .. }
+            | Ticket::CasAccepted { .. }
             | Ticket::Transaction(_)
             | Ticket::LogDeletion(_)
-            | Ticket::Nobody => {
+            | Ticket::Ignored => {
                 self.env.journal.received(row);
             }
         }
         self.open_batch();
         self.pending.batch.push(row);
         let string = (row.cell == Cell::Register).then(|| (row.key.hash64(), row.version.hlc));
-        self.note_pending(Waiting { ticket, string }, row);
+        self.add_waiter(CommitWaiter { ticket, string }, row);
     }
 
-    fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
+    fn store_hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) {
         self.open_batch();
-        let is_kept = self.store.hint(&mut self.pending.batch, target.0, key, missed);
+        let is_stored = self.store.hint(&mut self.pending.batch, target.0, key, missed);
         // The transaction workload's keys are not among the plan's keys.
-        let Some(promise) = promise(target, key, missed) else { return };
-        if is_kept {
-            self.pending.hints.push(promise);
+        let Some(pending_hint) = pending_hint(target, key, missed) else { return };
+        if is_stored {
+            self.pending.hints.push(pending_hint);
         } else {
-            self.env.owed.excuse(promise.key, missed);
+            self.env.handoff.exempt(pending_hint.key, missed);
         }
     }
 
@@ -303,7 +299,7 @@ impl Shell for SimShell<'_> {
         self.open_batch();
         self.pending.batch.drop_hint(key, missed);
         if let Some(key) = Key::index_of(key.key) {
-            self.env.owed.excuse(key, missed);
+            self.env.handoff.exempt(key, missed);
         }
     }
 
@@ -311,47 +307,47 @@ impl Shell for SimShell<'_> {
         // The server persists the clock before it sends the reply.
         let _ = self.store.persist_clock(self.hlc.now());
         self.open_batch();
-        self.pending.batch.log(key, value);
-        self.pending.waiting.push(Waiting { ticket, string: None });
+        self.pending.batch.put_transaction_entry(key, value);
+        self.pending.waiters.push(CommitWaiter { ticket, string: None });
     }
 
     fn is_complete(&self, slot: Slot) -> bool {
         self.store.is_complete(slot)
     }
 
-    fn accepts_rows(&self) -> bool {
+    fn accepts_own_cells(&self) -> bool {
         self.store.accepts_own_cells()
     }
 
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record> {
         if let Ok(Some(record)) = self.store.try_read(key) {
-            self.note_held(key, &record);
+            self.record_stored(key, &record);
             return Some(self.distortion.read(key, record));
         }
         let delay = self.disk_delay(3 * MS);
-        self.later(delay, Local::Record { ticket, key: KeyBuf::of(key) });
+        self.schedule(delay, WorkerEvent::Record { ticket, key: KeyBuf::of(key) });
         None
     }
 
     fn scan(&mut self, ticket: Ticket, range: &ScanRange) {
         let delay = self.disk_delay(2 * MS);
-        self.later(delay, Local::Page { ticket, range: *range });
+        self.schedule(delay, WorkerEvent::Page { ticket, range: *range });
     }
 
     fn count(&mut self, ticket: Ticket, slots: &SlotSet) {
         let delay = self.disk_delay(2 * MS);
-        self.later(delay, Local::Count { ticket, slots: slots.clone() });
+        self.schedule(delay, WorkerEvent::Count { ticket, slots: slots.clone() });
     }
 
-    fn set_horizon(&mut self, ticket: Ticket, databases: Databases, version: Version) {
+    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version) {
         let delay = self.disk_delay(2 * MS);
         self.env.journal.flushed(version);
-        self.later(delay, Local::Horizon { ticket, databases, version });
+        self.schedule(delay, WorkerEvent::FlushVersion { ticket, databases, version });
     }
 
-    fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
+    fn lock(&mut self, key_hash: u64, op: OpId, claim: LockRequest) -> LockResult {
         match self.env.mutation {
-            Some(Mutation::KeysUnlocked) => Lock::Taken,
+            Some(Mutation::KeysUnlocked) => LockResult::Acquired,
             _ => self.locks.lock(key_hash, self.at.worker, op, claim),
         }
     }
@@ -362,14 +358,14 @@ impl Shell for SimShell<'_> {
         }
         if let Some((worker, op)) = self.locks.unlock(key_hash) {
             let delay = self.env.random.below(200);
-            let at = WorkerAt { worker, ..self.at };
-            let local = Local::Locked { op, key_hash };
-            self.env.queue.after(delay, Event::Worker { at, boot: self.boot, local });
+            let at = WorkerAddress { worker, ..self.at };
+            let payload = WorkerEvent::Locked { op, key_hash };
+            self.env.queue.after(delay, Event::Worker { at, boot: self.boot, payload });
         }
     }
 
-    fn crowded(&mut self, key: KeyRef<'_>, crowd: Crowd) {
-        if let (Crowd::Merged { .. }, Some(key)) = (crowd, Key::index_of(key.key)) {
+    fn report_siblings(&mut self, key: KeyRef<'_>, crowd: SiblingAlert) {
+        if let (SiblingAlert::Merged { .. }, Some(key)) = (crowd, Key::index_of(key.key)) {
             self.env.merged_siblings.push(key);
         }
     }
@@ -381,6 +377,6 @@ impl Shell for SimShell<'_> {
     }
 }
 
-fn promise(target: NodeId, key: KeyRef<'_>, version: Version) -> Option<Promise> {
-    Some(Promise { key: Key::index_of(key.key)?, version, target: target.0 })
+fn pending_hint(target: NodeId, key: KeyRef<'_>, version: Version) -> Option<PendingHint> {
+    Some(PendingHint { key: Key::index_of(key.key)?, version, target: target.0 })
 }

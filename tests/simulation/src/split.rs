@@ -6,11 +6,11 @@ use std::fmt;
 
 use gyre_storage::Version;
 
-use crate::history::{Action, End, Kind, Operation};
-use crate::plan::Plan;
+use crate::history::{Action, KeyKind, Operation, OperationStatus};
+use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
-use crate::report::Report;
-use crate::runner::Failure;
+use crate::report::SimulationReport;
+use crate::runner::SeedFailure;
 use crate::world::World;
 
 /// When the partition starts.
@@ -18,17 +18,17 @@ pub(crate) const SPLIT_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 pub(crate) const SPLIT_FOR: Micros = 120 * SECOND;
 /// The time for both halves to detect the partition. Operations may fail until then.
-const NOTICED_WITHIN: Micros = 30 * SECOND;
+const DETECTION_TIME_MAX: Micros = 30 * SECOND;
 
 /// The operations of one half during the partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Half {
+pub struct PartitionSideStats {
     /// Operations that its nodes started.
-    pub asked: u64,
+    pub requested: u64,
     /// Operations that completed.
     pub done: u64,
     /// Operations that failed in the first 30 seconds.
-    pub failed_at_first: u64,
+    pub failed_initially: u64,
     /// Operations that failed later.
     pub failed_later: u64,
 }
@@ -37,9 +37,9 @@ pub struct Half {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SplitReport {
     /// The report of the whole run.
-    pub run: Report,
+    pub run: SimulationReport,
     /// Both halves.
-    pub halves: [Half; 2],
+    pub halves: [PartitionSideStats; 2],
     /// Plain strings that both halves have set or deleted.
     pub contended: u64,
     /// Acknowledged writes to those strings that last-write-wins discarded: the writes of the half whose last
@@ -58,30 +58,30 @@ pub struct SplitReport {
 ///
 /// # Errors
 /// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after hints are replayed.
-pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, Failure> {
-    let mut world = World::new(Plan::split(seed, nodes));
-    let run = world.run().map_err(|what| Failure { seed, what })?;
+pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
+    let mut world = World::new(RunPlan::split(seed, nodes));
+    let run = world.run().map_err(|message| SeedFailure { seed, message })?;
     let half_of = |operation: &Operation| usize::from(operation.node >= nodes / 2);
     let split = SPLIT_AT..SPLIT_AT + SPLIT_FOR;
-    let within = world.history.all().iter().filter(|operation| {
-        operation.client.is_some() && operation.begun_at.is_some_and(|at| split.contains(&at))
+    let during_partition = world.history.all().iter().filter(|operation| {
+        operation.client.is_some() && operation.started_at.is_some_and(|at| split.contains(&at))
     });
-    let mut halves = [Half::default(); 2];
+    let mut halves = [PartitionSideStats::default(); 2];
     let mut writes: BTreeMap<usize, [Vec<Version>; 2]> = BTreeMap::new();
     let mut counted: BTreeMap<usize, [bool; 2]> = BTreeMap::new();
     let mut siblings: BTreeMap<usize, [u64; 2]> = BTreeMap::new();
-    for operation in within {
+    for operation in during_partition {
         let half = half_of(operation);
         halves[half].count(operation);
-        let is_done = operation.end == End::Done;
+        let is_done = operation.end == OperationStatus::Done;
         match (world.plan.keys[operation.key].kind, operation.action) {
-            (Kind::Register, Action::Set { .. } | Action::Delete) if is_done => {
+            (KeyKind::Register, Action::Set { .. } | Action::Delete) if is_done => {
                 writes.entry(operation.key).or_default()[half].extend(operation.version);
             }
-            (Kind::Counter, Action::Add { .. }) if is_done => {
+            (KeyKind::Counter, Action::Add { .. }) if is_done => {
                 counted.entry(operation.key).or_default()[half] = true;
             }
-            (Kind::Siblings, Action::SetSibling { .. }) if is_done => {
+            (KeyKind::Siblings, Action::SetSibling { .. }) if is_done => {
                 siblings.entry(operation.key).or_default()[half] += 1;
             }
             _ => {}
@@ -105,13 +105,13 @@ pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, Failure> {
     })
 }
 
-impl Half {
+impl PartitionSideStats {
     fn count(&mut self, operation: &Operation) {
-        self.asked += 1;
-        let begun_at = operation.begun_at.unwrap_or_default();
+        self.requested += 1;
+        let started_at = operation.started_at.unwrap_or_default();
         match operation.end {
-            End::Done | End::Refused => self.done += 1,
-            _ if begun_at < SPLIT_AT + NOTICED_WITHIN => self.failed_at_first += 1,
+            OperationStatus::Done | OperationStatus::NoEffect => self.done += 1,
+            _ if started_at < SPLIT_AT + DETECTION_TIME_MAX => self.failed_initially += 1,
             _ => self.failed_later += 1,
         }
     }
@@ -123,10 +123,10 @@ impl fmt::Display for SplitReport {
             writeln!(
                 f,
                 "{name}: {} operations, {} done, {} failed in the first {} s, {} later",
-                half.asked,
+                half.requested,
                 half.done,
-                half.failed_at_first,
-                NOTICED_WITHIN / SECOND,
+                half.failed_initially,
+                DETECTION_TIME_MAX / SECOND,
                 half.failed_later
             )?;
         }

@@ -3,16 +3,16 @@
 use gyre_cluster::message::Message;
 use gyre_cluster::time::MonoMicros;
 
-use crate::clock::truth_ms;
+use crate::clock::true_time_ms;
+use crate::environment::Env;
 use crate::mutation::Mutation;
 use crate::network::{Network, Packet};
 use crate::node::{Node, Process};
 use crate::queue::{Micros, SECOND};
-use crate::surroundings::Env;
 
 /// The maximum error of a node's time while at most a minority of wall clocks is wrong. It is the sum of the
 /// allowed drift, the smaller error of the reference clocks themselves (360 ms), and the measurement error.
-const ASTRAY_MS: u64 = 1_200;
+const TIME_ERROR_MS_MAX: u64 = 1_200;
 /// How often a node's time is checked.
 const CHECK_EVERY: Micros = SECOND;
 
@@ -21,7 +21,7 @@ const CHECK_EVERY: Micros = SECOND;
 pub(crate) struct TimeCheck {
     at: Option<Micros>,
     /// Whether the time has been correct at some point since the process started.
-    was_right: bool,
+    was_correct: bool,
 }
 
 impl Node {
@@ -31,28 +31,28 @@ impl Node {
         self.latest_ms = self.latest_ms.max(self.now(now).wall.0);
         let wall_us = self.clock.read_us(now);
         let Some(Process { time_check, hlc, .. }) = &mut self.process else { return };
-        if env.mutation == Some(Mutation::OwnClockBelieved) {
+        if env.mutation == Some(Mutation::OwnClockTrusted) {
             hlc.set_offset(wall_us.cast_signed() - now.cast_signed());
         }
         let is_due = time_check.at.is_none_or(|at| now >= at + CHECK_EVERY);
-        if !is_due || !hlc.is_settled() || !env.are_most_clocks_right {
+        if !is_due || !hlc.is_trusted() || !env.are_most_clocks_correct {
             return;
         }
         time_check.at = Some(now);
-        let off_ms = hlc.at(MonoMicros(now)).wall.0.abs_diff(truth_ms(now));
-        let is_right = off_ms <= ASTRAY_MS;
-        if !is_right && time_check.was_right && env.mutation.is_none() {
-            env.journal.violated(format!("the time of node {} is off by {off_ms} ms", self.index));
+        let error_ms = hlc.at(MonoMicros(now)).wall.0.abs_diff(true_time_ms(now));
+        let is_correct = error_ms <= TIME_ERROR_MS_MAX;
+        if !is_correct && time_check.was_correct && env.mutation.is_none() {
+            env.journal.violated(format!("the time of node {} is off by {error_ms} ms", self.index));
         }
-        if !is_right {
-            env.strays += 1;
-            env.journal.strayed();
+        if !is_correct {
+            env.undetected_clock_errors += 1;
+            env.journal.record_clock_error();
         }
-        time_check.was_right |= is_right;
+        time_check.was_correct |= is_correct;
     }
 
     /// Replies to a clock probe.
-    pub(crate) fn tell_clock(&mut self, env: &mut Env, packet: &Packet, nonce: u64) {
+    pub(crate) fn reply_to_clock_probe(&mut self, env: &mut Env, packet: &Packet, nonce: u64) {
         let now = env.queue.now();
         let wall_us = self.clock.read_us(now);
         let Some(Process { hlc, .. }) = &self.process else { return };

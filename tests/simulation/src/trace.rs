@@ -4,9 +4,9 @@ use std::fmt::Arguments;
 
 use gyre_cluster::message::Message;
 
+use crate::environment::Env;
 use crate::event::Event;
 use crate::queue::SECOND;
-use crate::surroundings::Env;
 
 impl Env {
     fn is_tracing(&self) -> bool {

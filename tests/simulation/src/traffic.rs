@@ -1,28 +1,28 @@
 //! The life cycle of client operations: submission, execution on a node, completion, checking, and client
 //! timeout.
 
-use gyre_cluster::coordinator::{Coordinator, Tag, Wanted};
+use gyre_cluster::coordinator::{Coordinator, ReadMode, Tag};
 use gyre_cluster::level::Quorums;
 use gyre_cluster::message::Levels;
-use gyre_cluster::modify::context::CausalContext;
-use gyre_cluster::modify::{ExpiryChange, Modify, STRING_BYTES_MAX, SetCondition, put_command};
 use gyre_cluster::node::NodeId;
 use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::rmw::context::CausalContext;
+use gyre_cluster::rmw::{ExpiryChange, Rmw, STRING_BYTES_MAX, SetCondition, put_command};
 use gyre_cluster::time::Now;
 use gyre_storage::{KeyRef, UnixMillis, Version};
 
-use crate::checkers::Floor;
-use crate::checkers::journal::word;
+use crate::checkers::LowerBound;
+use crate::checkers::journal::marker;
 use crate::control;
 use crate::event::Event;
-use crate::history::{Action, End, Kind, Operation};
+use crate::history::{Action, KeyKind, Operation, OperationStatus};
+use crate::keyspace::KEYSPACE_TAG;
 use crate::mutation::Mutation;
 use crate::node::node_id;
 use crate::queue::{MS, Micros, SECOND};
 use crate::shell::SimShell;
-use crate::transactions::is_of_transaction;
-use crate::whole::WHOLE;
-use crate::workload::{self, Intent};
+use crate::transactions::is_transaction_tag;
+use crate::workload::{self, PlannedOperation};
 use crate::world::World;
 
 /// The maximum duration of an operation on a node that is not paused: a forwarded read-modify-write, plus a
@@ -38,47 +38,53 @@ impl World {
         if self.plan.transactions.is_some() {
             return self.transact(client);
         }
-        if self.is_resting || !self.clients[client].waiting.is_empty() {
+        if self.are_clients_stopped || !self.clients[client].waiting.is_empty() {
             return;
         }
-        let mut intents = std::mem::take(&mut self.clients[client].next);
-        if intents.is_empty() {
-            intents = workload::step(&mut self.env.random, &self.plan);
+        let mut batch = std::mem::take(&mut self.clients[client].next);
+        if batch.is_empty() {
+            batch = workload::step(&mut self.env.random, &self.plan);
         }
-        for mut intent in intents {
-            if self.checkers.is_full(intent.key, intent.action) {
-                intent.action = Action::Get;
+        for mut planned in batch {
+            if self.checkers.is_full(planned.key, planned.action) {
+                planned.action = Action::Get;
             }
             let (node, worker) = (self.clients[client].node, self.clients[client].worker);
-            let tag = self.ask(Some(client), node, worker, intent);
+            let tag = self.submit(Some(client), node, worker, planned);
             self.clients[client].waiting.push(tag);
-            self.env.queue.after(self.plan.patience, Event::Patience { tag });
+            self.env.queue.after(self.plan.client_timeout, Event::ClientTimeout { tag });
         }
     }
 
     /// Sends an operation to a node.
-    pub(crate) fn ask(&mut self, client: Option<usize>, node: usize, worker: usize, intent: Intent) -> Tag {
+    pub(crate) fn submit(
+        &mut self,
+        client: Option<usize>,
+        node: usize,
+        worker: usize,
+        planned: PlannedOperation,
+    ) -> Tag {
         let tag = self.history.next_tag();
         self.history.add(Operation {
             tag,
             client,
             node,
             worker,
-            key: intent.key,
-            action: intent.action,
-            levels: intent.levels,
-            begun_at: None,
+            key: planned.key,
+            action: planned.action,
+            levels: planned.levels,
+            started_at: None,
             ended_at: None,
-            end: End::Pending,
+            end: OperationStatus::Pending,
             expiry_ms: None,
             version: None,
             count: None,
-            floor: Floor::default(),
+            lower_bound: LowerBound::default(),
             replaces: Version::ZERO,
             flushed: Version::ZERO,
             siblings: None,
             elements: None,
-            is_binding: false,
+            has_strict_quorum: false,
             is_tainted: false,
             is_abandoned: false,
             is_repeated: false,
@@ -90,17 +96,17 @@ impl World {
 
     /// Starts an operation that has reached its node.
     pub(crate) fn invoke(&mut self, node: usize, tag: Tag) {
-        if is_of_transaction(tag) {
+        if is_transaction_tag(tag) {
             return self.begin_transaction(node, tag);
         }
         let now = self.env.queue.now();
         if self.nodes[node].process.is_none() {
             // The connection is refused: nothing was sent.
-            return self.end_without_answer(tag, End::Unavailable);
+            return self.end_without_reply(tag, OperationStatus::Unavailable);
         }
         let wall = self.nodes[node].now(now).wall;
         let operation = self.history.get_mut(tag);
-        operation.begun_at = Some(now);
+        operation.started_at = Some(now);
         operation.expiry_ms = match operation.action {
             Action::Set { ttl_ms } | Action::GetExpire { ttl_ms } | Action::SetSibling { ttl_ms, .. } => {
                 ttl_ms.map(|ttl| wall.0 + ttl)
@@ -109,12 +115,12 @@ impl World {
         };
         self.checkers.begin(operation);
         let (operation, key) = (operation.clone(), self.plan.keys[operation.key].clone());
-        self.begin_copy(&operation);
+        self.begin_cached_read(&operation);
         self.env.receipts.begin(tag, key.key_ref().hash64(), now);
         let pad = if self.env.random.chance(50) { self.env.random.below(3_000) as usize } else { 0 };
         // A string's length must be determined by the tags that it contains, so it has no padding.
-        let pad = if key.kind == Kind::String { 0 } else { pad };
-        let value = [word(tag.0).into_bytes(), vec![b'.'; pad]].concat();
+        let pad = if key.kind == KeyKind::String { 0 } else { pad };
+        let value = [marker(tag.0).into_bytes(), vec![b'.'; pad]].concat();
         let from = match operation.action {
             Action::SetSibling { from, .. } => from,
             Action::DeleteSiblings { from } => Some(from),
@@ -136,10 +142,10 @@ impl World {
         }
         while let Some((tag, outcome)) = self.env.finished.pop() {
             match control::node_of(tag) {
-                Some(node) => self.nodes[node].handed(&mut self.env, tag, outcome),
-                None if self.flushes.contains_key(&tag.0) => self.flushed(tag, &outcome),
-                None if is_of_transaction(tag) => self.transacted(tag, outcome),
-                None if tag == WHOLE => drop(self.own.insert(tag.0, outcome)),
+                Some(node) => self.nodes[node].finish_replay(&mut self.env, tag, outcome),
+                None if self.flushes.contains_key(&tag.0) => self.finish_flush(tag, &outcome),
+                None if is_transaction_tag(tag) => self.handle_transaction_outcome(tag, outcome),
+                None if tag == KEYSPACE_TAG => drop(self.internal_outcomes.insert(tag.0, outcome)),
                 None => self.complete(tag, outcome),
             }
         }
@@ -148,9 +154,9 @@ impl World {
     fn complete(&mut self, tag: Tag, outcome: Outcome) {
         let now = self.env.queue.now();
         let operation = self.history.get_mut(tag);
-        if operation.begun_at.is_none() || operation.end != End::Pending {
-            let what = format!("an operation ended a second time, with {outcome:?}\n{operation}");
-            return self.violated(Err(what));
+        if operation.started_at.is_none() || operation.end != OperationStatus::Pending {
+            let message = format!("an operation ended a second time, with {outcome:?}\n{operation}");
+            return self.violated(Err(message));
         }
         if self.env.mutation == Some(Mutation::ForwardedTwice)
             && let (Action::Add { delta }, Outcome::Failed(Failure::Timeout { .. })) =
@@ -161,23 +167,23 @@ impl World {
                 (operation.node, operation.worker, operation.levels, operation.key);
             let key = self.plan.keys[key].clone();
             self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
-                core.modify(shell, now, tag, key.key_ref(), &Modify::Add { delta }, levels);
+                core.read_modify_write(shell, now, tag, key.key_ref(), &Rmw::Add { delta }, levels);
             });
             return;
         }
         operation.ended_at = Some(now);
         let (node, key) = (operation.node, operation.key);
-        self.judged = key;
+        self.last_checked_key = key;
         let wall = self.nodes[node].now(now).wall;
         let verdict = self.checkers.end(operation, &outcome, &self.env, wall);
         let operation = operation.clone();
-        self.history.settle(tag);
+        self.history.mark_ended(tag);
         self.count(&operation);
-        if operation.end == End::TimedOut {
-            self.env.journal.doubted(tag.0, now);
+        if operation.end == OperationStatus::TimedOut {
+            self.env.journal.record_in_doubt(tag.0, now);
         }
         self.env.queue.fold(tag.0 << 8 | operation.end as u64);
-        if let (End::Done, Some(version)) = (operation.end, operation.version) {
+        if let (OperationStatus::Done, Some(version)) = (operation.end, operation.version) {
             self.env.journal.acknowledged(node, key, version);
         }
         if let (Action::GetSiblings, Outcome::Record(record)) = (operation.action, &outcome) {
@@ -186,31 +192,31 @@ impl World {
             self.contexts.insert(tag.0, context);
         }
         if let Outcome::Record(record) = &outcome {
-            self.env.journal.shown(self.plan.keys[key].key_ref(), record, node);
+            self.env.journal.record_returned(self.plan.keys[key].key_ref(), record, node);
         }
         self.violated(verdict);
-        let verdict = self.end_copy(&operation, &outcome);
+        let verdict = self.update_cache_entries(&operation, &outcome);
         self.violated(verdict);
         let verdict = self.check_time(&operation).and_then(|()| self.check_available(&operation));
         self.violated(verdict);
         match operation.client {
-            Some(client) => self.tell(client, &operation),
-            None => drop(self.own.insert(tag.0, outcome)),
+            Some(client) => self.notify_client(client, &operation),
+            None => drop(self.internal_outcomes.insert(tag.0, outcome)),
         }
     }
 
     /// Checks the timing parts of invariants 10 and 12: operations end in time, and succeed once the cluster
     /// has recovered.
     fn check_time(&self, operation: &Operation) -> Result<(), String> {
-        let (Some(begun_at), Some(ended_at)) = (operation.begun_at, operation.ended_at) else {
+        let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else {
             return Ok(());
         };
-        let time_max = OPERATION_TIME_MAX * if operation.action.is_modify() { 2 } else { 1 };
-        if ended_at - begun_at > time_max && self.resumed_at[operation.node] < begun_at {
+        let time_max = OPERATION_TIME_MAX * if operation.action.is_rmw() { 2 } else { 1 };
+        if ended_at - started_at > time_max && self.resumed_at[operation.node] < started_at {
             return Err(format!("an operation exceeded its time limit\n{operation}"));
         }
-        let has_failed = !matches!(operation.end, End::Done | End::Refused);
-        if has_failed && self.recovered_at.is_some_and(|at| begun_at >= at) {
+        let has_failed = !matches!(operation.end, OperationStatus::Done | OperationStatus::NoEffect);
+        if has_failed && self.recovered_at.is_some_and(|at| started_at >= at) {
             return Err(format!("an operation failed after the cluster had recovered\n{operation}"));
         }
         Ok(())
@@ -219,12 +225,12 @@ impl World {
     /// Checks invariant 12: a sloppy read or blind write is rejected only if its node knows fewer live nodes
     /// than the level requires.
     fn check_available(&self, operation: &Operation) -> Result<(), String> {
-        let is_sloppy = operation.levels.quorums == Quorums::Sloppy && !operation.action.is_modify();
-        if operation.end != End::Unavailable || !is_sloppy || self.plan.is_changing {
+        let is_sloppy = operation.levels.quorums == Quorums::Sloppy && !operation.action.is_rmw();
+        if operation.end != OperationStatus::Unavailable || !is_sloppy || self.plan.has_ring_changes {
             return Ok(());
         }
         let Some(process) = &self.nodes[operation.node].process else { return Ok(()) };
-        if !process.hlc.is_settled() {
+        if !process.hlc.is_trusted() {
             return Ok(());
         }
         let replicas = &self.checkers.key(operation.key).replicas;
@@ -232,12 +238,14 @@ impl World {
         let (peers, own) = (core.live_peers().iter().copied(), node_id(operation.node));
         let own = (process.store.poisoned().is_none()).then_some(own);
         // A node with a full disk serves reads of its own replicas, but does not act as a fallback.
-        let has_part = |node: &NodeId| {
+        let can_serve = |node: &NodeId| {
             let is_replica = replicas.iter().any(|&replica| node_id(replica) == *node);
-            core.takes_rows(*node) || operation.action.is_read() && is_replica
+            core.accepts_writes(*node) || operation.action.is_read() && is_replica
         };
-        let alive = peers.chain(own).filter(has_part).count();
-        if !operation.action.is_read() && replicas.iter().any(|&replica| !core.takes_rows(node_id(replica))) {
+        let alive = peers.chain(own).filter(can_serve).count();
+        if !operation.action.is_read()
+            && replicas.iter().any(|&replica| !core.accepts_writes(node_id(replica)))
+        {
             // A fallback for a full replica does not count toward the quorum.
             return Ok(());
         }
@@ -245,73 +253,81 @@ impl World {
         let level = if operation.action.is_read() { operation.levels.read } else { operation.levels.write };
         let level = Mutation::distort(self.env.mutation, level);
         if alive >= level.needed(replicas) {
-            return Err(format!("an operation was rejected although its coordinator knew {alive} live nodes\n{operation}"));
+            return Err(format!(
+                "an operation was rejected although its coordinator knew {alive} live nodes\n{operation}"
+            ));
         }
         Ok(())
     }
 
     /// Ends an operation whose node has stopped.
-    pub(crate) fn lost(&mut self, tag: Tag) {
-        self.end_without_answer(tag, End::Lost);
+    pub(crate) fn end_as_lost(&mut self, tag: Tag) {
+        self.end_without_reply(tag, OperationStatus::Lost);
     }
 
-    fn end_without_answer(&mut self, tag: Tag, end: End) {
+    fn end_without_reply(&mut self, tag: Tag, end: OperationStatus) {
         let operation = self.history.get_mut(tag);
         operation.end = end;
         operation.ended_at = Some(self.env.queue.now());
         let operation = operation.clone();
-        self.history.settle(tag);
+        self.history.mark_ended(tag);
         self.count(&operation);
         if let Some(client) = operation.client {
-            self.tell(client, &operation);
+            self.notify_client(client, &operation);
         }
     }
 
     fn count(&mut self, operation: &Operation) {
         self.report.count(operation);
-        if matches!(operation.end, End::Unavailable | End::Overloaded) {
-            self.report.refusals.count(operation, &self.nodes[operation.node]);
+        if matches!(operation.end, OperationStatus::Unavailable | OperationStatus::Overloaded) {
+            self.report.rejections.count(operation, &self.nodes[operation.node]);
         }
     }
 
-    fn tell(&mut self, client: usize, operation: &Operation) {
+    fn notify_client(&mut self, client: usize, operation: &Operation) {
         if operation.is_abandoned {
             return;
         }
         let Operation { key, action, levels, .. } = *operation;
-        let intent = Intent { key, action, levels };
+        let planned = PlannedOperation { key, action, levels };
         let nodes = self.plan.nodes;
-        self.clients[client].told(&mut self.env.random, nodes, operation.tag, intent, operation.end);
-        self.go_on(client);
+        self.clients[client].handle_outcome(
+            &mut self.env.random,
+            nodes,
+            operation.tag,
+            planned,
+            operation.end,
+        );
+        self.schedule_next_step(client);
     }
 
-    fn go_on(&mut self, client: usize) {
+    fn schedule_next_step(&mut self, client: usize) {
         if self.clients[client].waiting.is_empty() {
-            let is_hasty = std::mem::take(&mut self.clients[client].is_hasty);
-            let think = workload::think(&mut self.env.random, &self.plan) + MS;
-            let delay = if is_hasty { self.env.random.below(MS) } else { think };
+            let skips_think_time = std::mem::take(&mut self.clients[client].skips_think_time);
+            let think_time = workload::think_time(&mut self.env.random, &self.plan) + MS;
+            let delay = if skips_think_time { self.env.random.below(MS) } else { think_time };
             self.env.queue.after(delay, Event::Client { client });
         }
     }
 
     /// Handles a client's timeout for operation `tag`.
-    pub(crate) fn patience(&mut self, tag: Tag) {
+    pub(crate) fn handle_client_timeout(&mut self, tag: Tag) {
         let operation = self.history.get_mut(tag);
         let Some(client) = operation.client else { return };
         if self.clients[client].give_up(&mut self.env.random, self.plan.nodes, tag) {
             operation.is_abandoned = true;
-            self.report.given_up += 1;
-            self.go_on(client);
+            self.report.abandoned += 1;
+            self.schedule_next_step(client);
         }
     }
 
     /// Runs until one of the simulation's own operations has ended, and returns its outcome.
     pub(crate) fn outcome_of(&mut self, tag: Tag) -> Result<Outcome, String> {
         let end = self.env.queue.now() + OUTCOME_TIME_MAX;
-        while !self.own.contains_key(&tag.0) && self.env.queue.now() < end {
+        while !self.internal_outcomes.contains_key(&tag.0) && self.env.queue.now() < end {
             self.run_until(self.env.queue.now() + MS)?;
         }
-        self.own.remove(&tag.0).ok_or_else(|| format!("operation #{} never ended", tag.0))
+        self.internal_outcomes.remove(&tag.0).ok_or_else(|| format!("operation #{} never ended", tag.0))
     }
 }
 
@@ -332,65 +348,65 @@ fn start(
     };
     let tag = operation.tag;
     let expiry = operation.expiry_ms.map(UnixMillis);
-    let held = |holder: Tag| word(holder.0).into_bytes();
+    let marker_of = |holder: Tag| marker(holder.0).into_bytes();
     let mut commands = Vec::new();
-    let modify = match operation.action {
+    let rmw = match operation.action {
         Action::Get | Action::GetSiblings => {
-            core.read(shell, now, tag, key, Wanted::Record, levels.reading());
+            core.read(shell, now, tag, key, ReadMode::Record, levels.read_level());
             return None;
         }
         Action::Set { .. } => {
-            core.write(shell, now, tag, key, Some(value), expiry, levels.writing())?;
-            return shell.stamped;
+            core.write(shell, now, tag, key, Some(value), expiry, levels.write_level())?;
+            return shell.last_version;
         }
         Action::Delete => {
-            core.write(shell, now, tag, key, None, None, levels.writing())?;
-            return shell.stamped;
+            core.write(shell, now, tag, key, None, None, levels.write_level())?;
+            return shell.last_version;
         }
         Action::Release { holder } => {
-            let held = held(holder);
-            core.modify(shell, now, tag, key, &Modify::DeleteIfEqual { value: &held }, levels);
+            let marker_of = marker_of(holder);
+            core.read_modify_write(shell, now, tag, key, &Rmw::DeleteIfEqual { value: &marker_of }, levels);
             return None;
         }
-        Action::Add { delta } => Modify::Add { delta },
-        Action::Append => Modify::Append { value, bytes_max: STRING_BYTES_MAX },
+        Action::Add { delta } => Rmw::Add { delta },
+        Action::Append => Rmw::Append { value, bytes_max: STRING_BYTES_MAX },
         Action::Acquire => {
             // Strip the padding, because the release must know the lock's exact value.
             let value = value.split(|&byte| byte == b'.').next().unwrap_or(value);
             let (condition, expiry) = (SetCondition::Nx, ExpiryChange::Clear);
-            core.modify(
+            core.read_modify_write(
                 shell,
                 now,
                 tag,
                 key,
-                &Modify::Set { value, form: None, condition, expiry, get: false },
+                &Rmw::Set { value, form: None, condition, expiry, get: false },
                 levels,
             );
             return None;
         }
         Action::AddMember => {
-            put_command(&mut commands, b"sadd", [&held(tag)[..]].into_iter());
-            Modify::Run { commands: &commands }
+            put_command(&mut commands, b"sadd", [&marker_of(tag)[..]].into_iter());
+            Rmw::Collection { commands: &commands }
         }
         Action::RemoveMember { of } => {
-            put_command(&mut commands, b"srem", [&held(of)[..]].into_iter());
-            Modify::Run { commands: &commands }
+            put_command(&mut commands, b"srem", [&marker_of(of)[..]].into_iter());
+            Rmw::Collection { commands: &commands }
         }
         Action::Push { is_left } => {
             put_command(&mut commands, if is_left { b"lpush" } else { b"rpush" }, [value].into_iter());
-            Modify::Run { commands: &commands }
+            Rmw::Collection { commands: &commands }
         }
         Action::Pop { is_left } => {
             put_command(&mut commands, if is_left { b"lpop" } else { b"rpop" }, [].into_iter());
-            Modify::Run { commands: &commands }
+            Rmw::Collection { commands: &commands }
         }
-        Action::GetDelete => Modify::GetDelete,
-        Action::SetSibling { .. } => Modify::SetSibling { context, value, expiry },
-        Action::DeleteSiblings { .. } => Modify::DeleteSiblings { context },
+        Action::GetDelete => Rmw::GetDelete,
+        Action::SetSibling { .. } => Rmw::SetSibling { context, value, expiry },
+        Action::DeleteSiblings { .. } => Rmw::DeleteSiblings { context },
         Action::GetExpire { .. } => {
-            Modify::GetExpire { expiry: expiry.map_or(ExpiryChange::Clear, ExpiryChange::At) }
+            Rmw::GetExpire { expiry: expiry.map_or(ExpiryChange::Clear, ExpiryChange::At) }
         }
     };
-    core.modify(shell, now, tag, key, &modify, levels);
+    core.read_modify_write(shell, now, tag, key, &rmw, levels);
     None
 }

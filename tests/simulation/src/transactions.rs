@@ -4,26 +4,26 @@
 //!
 //! Each transaction must be atomic under any fault; `invariants.rs` checks the invariants.
 
-mod books;
+mod invariants;
 mod program;
 
 use std::collections::BTreeMap;
 
-use gyre_cluster::coordinator::{Tag, Wanted};
+use gyre_cluster::coordinator::{ReadMode, Tag};
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::{Levels, RequestId};
-use gyre_cluster::modify::ModifyReply;
 use gyre_cluster::outcome::{Failure, Outcome};
-use gyre_cluster::transaction::{Around, Draft};
+use gyre_cluster::rmw::RmwReply;
+use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
 use gyre_storage::{KeyRef, Record, Version};
 
-pub(crate) use books::Books;
-use books::End;
-use program::{Program, Seen};
+pub(crate) use invariants::TransactionChecker;
+use invariants::TransactionStatus;
+use program::{Observations, Program};
 
 use crate::event::Event;
 use crate::node::node_id;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
 use crate::traffic::OPERATION_TIME_MAX;
 use crate::world::World;
@@ -33,22 +33,22 @@ const TRANSACTION: u64 = 1 << 60;
 /// The key index in the tag of a commit or a single-key command.
 const COMMIT: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after the client has given up.
-const NOBODY: u64 = 0;
+const NO_TRANSACTION: u64 = 0;
 /// The maximum number of attempts per transaction.
-const TRIES_MAX: u64 = 12;
+const ATTEMPTS_MAX: u64 = 12;
 
 /// While one node is killed or frozen, no command at another node takes longer, its retries included.
 const LATENCY_MAX: Micros = 1_500 * MS;
 
 /// The settings of a run with transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct TransactionSettings {
     pub(crate) quorums: Quorums,
     /// Whether committed transactions must be serializable. They need not be if both sides of a network
     /// partition keep serving.
-    pub(crate) is_isolated: bool,
+    pub(crate) is_serializable: bool,
     /// Whether only one node at a time fails, so that nothing at the other nodes may take longer than [`LATENCY_MAX`].
-    pub(crate) is_timely: bool,
+    pub(crate) has_latency_bound: bool,
 }
 
 /// The state of the transaction workload.
@@ -56,7 +56,7 @@ pub(crate) struct Terms {
 pub(crate) struct Transactions {
     last: u64,
     open: BTreeMap<u64, Attempt>,
-    pub(crate) books: Books,
+    pub(crate) checker: TransactionChecker,
 }
 
 /// A transaction or single-key command in progress.
@@ -66,29 +66,29 @@ struct Attempt {
     node: usize,
     worker: usize,
     program: Program,
-    draft: Draft,
+    write_set: WriteSet,
     /// The number of pending reads.
-    unread: usize,
+    pending_reads: usize,
     /// Whether one of the reads has failed.
-    is_unreadable: bool,
+    has_read_failed: bool,
     /// The number of retries so far.
-    tries: u64,
+    retries: u64,
     /// Whether the attempt reads at the client's read level, because nearby data was stale.
     is_fresh: bool,
-    begun_at: Micros,
+    started_at: Micros,
     /// When the last commit started.
     committed_at: Option<Micros>,
-    held: Option<RequestId>,
-    seen: Seen,
+    held_locks: Option<RequestId>,
+    observed: Observations,
 }
 
 /// Whether the operation `tag` belongs to the transaction workload.
-pub(crate) fn is_of_transaction(tag: Tag) -> bool {
+pub(crate) fn is_transaction_tag(tag: Tag) -> bool {
     tag.0 >> 60 == 1
 }
 
-fn tag_of(id: u64, tries: u64, place: u64) -> Tag {
-    Tag(TRANSACTION | id << 16 | tries << 8 | place)
+fn tag_of(id: u64, retries: u64, key_index: u64) -> Tag {
+    Tag(TRANSACTION | id << 16 | retries << 8 | key_index)
 }
 
 fn id_of(tag: Tag) -> u64 {
@@ -96,36 +96,36 @@ fn id_of(tag: Tag) -> u64 {
 }
 
 /// Runs the read-only `program` on records that were already read, and returns its observations.
-fn look(program: Program, draft: &mut Draft, now: Micros) -> Seen {
-    let now = gyre_storage::UnixMillis(crate::clock::truth_ms(now));
-    program.run(0, draft, &Around { now, actor: 1, pusher: 1, stamp: &|seen| seen })
+fn observe(program: Program, write_set: &mut WriteSet, now: Micros) -> Observations {
+    let now = gyre_storage::UnixMillis(crate::clock::true_time_ms(now));
+    program.run(0, write_set, &WriteSetEnv { now, actor: 1, writer_id: 1, stamp: &|observed| observed })
 }
 
 impl World {
     /// Submits a client's next transaction or command.
     pub(crate) fn transact(&mut self, client: usize) {
         let is_busy = self.transactions.open.values().any(|attempt| attempt.client == client);
-        if self.is_resting || is_busy {
+        if self.are_clients_stopped || is_busy {
             return;
         }
         self.transactions.last += 1;
         let id = self.transactions.last;
-        let program = Program::pick(&mut self.env.random, self.transactions.books.jobs());
+        let program = Program::pick(&mut self.env.random, self.transactions.checker.jobs());
         let (node, worker) = (self.clients[client].node, self.clients[client].worker);
         let attempt = Attempt {
             client,
             node,
             worker,
             program,
-            draft: Draft::default(),
-            unread: 0,
-            is_unreadable: false,
-            tries: 0,
+            write_set: WriteSet::default(),
+            pending_reads: 0,
+            has_read_failed: false,
+            retries: 0,
             is_fresh: false,
-            begun_at: self.env.queue.now(),
+            started_at: self.env.queue.now(),
             committed_at: None,
-            held: None,
-            seen: Seen::default(),
+            held_locks: None,
+            observed: Observations::default(),
         };
         self.transactions.open.insert(id, attempt);
         let delay = self.env.random.within(20..300);
@@ -136,10 +136,10 @@ impl World {
     pub(crate) fn begin_transaction(&mut self, node: usize, tag: Tag) {
         let id = id_of(tag);
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
-        attempt.begun_at = self.env.queue.now();
-        self.transactions.books.begin(id, attempt.program, self.env.queue.now());
+        attempt.started_at = self.env.queue.now();
+        self.transactions.checker.begin(id, attempt.program, self.env.queue.now());
         if self.nodes[node].process.is_none() {
-            return self.end_transaction(id, End::Refused);
+            return self.end_transaction(id, TransactionStatus::Rejected);
         }
         if attempt.program.is_transaction() {
             return self.read_all(id);
@@ -147,7 +147,7 @@ impl World {
         attempt.committed_at = Some(self.env.queue.now());
         let (worker, program) = (attempt.worker, attempt.program);
         let levels = self.levels();
-        if let (Program::Peek { account }, true) = (program, self.reads_wait_for_intents()) {
+        if let (Program::ReadLedger { account }, true) = (program, self.reads_wait_for_intents()) {
             self.find_visible_transfers(account);
         }
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
@@ -155,12 +155,12 @@ impl World {
             let (key, value) = (KeyRef::new(0, &name), program::value(id));
             shell.env.receipts.begin(tag, key.hash64(), shell.env.queue.now());
             let mut commands = Vec::new();
-            match program.single(&value, &mut commands) {
-                Some(modify) => core.modify(shell, now, tag, key, &modify, levels),
-                None if matches!(program, Program::Peek { .. } | Program::Glance) => {
-                    core.read(shell, now, tag, key, Wanted::Record, levels.reading());
+            match program.single_key_rmw(&value, &mut commands) {
+                Some(rmw) => core.read_modify_write(shell, now, tag, key, &rmw, levels),
+                None if matches!(program, Program::ReadLedger { .. } | Program::ReadSequence) => {
+                    core.read(shell, now, tag, key, ReadMode::Record, levels.read_level());
                 }
-                None => drop(core.write(shell, now, tag, key, Some(&value), None, levels.writing())),
+                None => drop(core.write(shell, now, tag, key, Some(&value), None, levels.write_level())),
             }
         });
     }
@@ -169,57 +169,59 @@ impl World {
     /// A read of this account's ledger must return them too.
     fn find_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
-        for (id, account) in self.transactions.books.undecided_transfers(account, now.saturating_sub(SECOND))
+        for (id, account) in
+            self.transactions.checker.undecided_transfers(account, now.saturating_sub(SECOND))
         {
-            let peek = Program::Peek { account };
+            let peek = Program::ReadLedger { account };
             let name = program::name(peek.keys()[0]);
             let key = KeyRef::new(0, &name);
-            let replicas = self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.names[id]]);
+            let replicas =
+                self.ring.replicas(key.slot()).iter().map(|id| &self.nodes[self.env.node_indices[id]]);
             let is_visible = replicas.filter(|node| node.process.is_some()).any(|node| {
-                let mut draft = Draft::default();
-                draft.read(key, node.holds(key));
-                look(peek, &mut draft, now).ledger.contains(&id)
+                let mut write_set = WriteSet::default();
+                write_set.read(key, node.stored_record(key));
+                observe(peek, &mut write_set, now).ledger.contains(&id)
             });
             if is_visible {
-                self.transactions.books.mark_visible(id, now);
+                self.transactions.checker.mark_visible(id, now);
             }
         }
     }
 
     fn levels(&self) -> Levels {
-        let quorums = self.plan.transactions.map_or(Quorums::Strict, |terms| terms.quorums);
+        let quorums = self.plan.transactions.map_or(Quorums::Strict, |settings| settings.quorums);
         Levels { read: Consistency::Quorum, write: Consistency::Quorum, quorums }
     }
 
     /// Reads the transaction's keys. The first attempt reads locally or at ONE.
     fn read_all(&mut self, id: u64) {
         let mut levels = self.levels();
-        let is_near = self.plan.nodes <= self.plan.replication && self.env.random.chance(500);
+        let is_local = self.plan.nodes <= self.plan.replication && self.env.random.chance(500);
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
         let is_fresh = attempt.is_fresh;
         if !is_fresh {
             levels.read = Consistency::One;
         }
-        let (tries, keys) = (attempt.tries, attempt.program.keys());
-        attempt.draft = Draft::default();
-        attempt.unread = keys.len();
+        let (retries, keys) = (attempt.retries, attempt.program.keys());
+        attempt.write_set = WriteSet::default();
+        attempt.pending_reads = keys.len();
         let (node, worker) = (attempt.node, attempt.worker);
-        let mut draft = Draft::default();
+        let mut write_set = WriteSet::default();
         self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             for key in keys {
                 let name = program::name(key);
                 let key_ref = KeyRef::new(0, &name);
-                if !is_fresh && is_near {
-                    draft.read(key_ref, shell.store.read(key_ref).unwrap_or_default());
+                if !is_fresh && is_local {
+                    write_set.read(key_ref, shell.store.read(key_ref).unwrap_or_default());
                 } else {
-                    let tag = tag_of(id, tries, key as u64);
-                    core.read(shell, now, tag, key_ref, Wanted::Record, levels.reading());
+                    let tag = tag_of(id, retries, key as u64);
+                    core.read(shell, now, tag, key_ref, ReadMode::Record, levels.read_level());
                 }
             }
         });
-        if !is_fresh && is_near {
-            attempt.draft = draft;
-            attempt.unread = 0;
+        if !is_fresh && is_local {
+            attempt.write_set = write_set;
+            attempt.pending_reads = 0;
             self.run_transaction(id);
         }
     }
@@ -228,163 +230,174 @@ impl World {
     fn run_transaction(&mut self, id: u64) {
         let levels = self.levels();
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
-        let mut draft = std::mem::take(&mut attempt.draft);
-        let (is_fresh, held) = (attempt.is_fresh, attempt.held.take());
+        let mut write_set = std::mem::take(&mut attempt.write_set);
+        let (is_fresh, held_locks) = (attempt.is_fresh, attempt.held_locks.take());
         attempt.committed_at = Some(self.env.queue.now());
         let (node, worker, program) = (attempt.node, attempt.worker, attempt.program);
-        let tag = tag_of(id, attempt.tries, COMMIT);
+        let tag = tag_of(id, attempt.retries, COMMIT);
         let Some(process) = &self.nodes[node].process else { return };
-        if !process.hlc.is_settled() {
+        if !process.hlc.is_trusted() {
             // The node's clock is not yet trusted, so it cannot assign versions.
-            return self.end_transaction(id, End::Refused);
+            return self.end_transaction(id, TransactionStatus::Rejected);
         }
-        let (actor, pusher) = (process.actor.current(), process.pusher());
-        let seen = self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
+        let (actor, writer_id) = (process.actor.current(), process.writer_id());
+        let observed = self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
             let (hlc, store) = (shell.hlc, shell.store);
-            let stamp = |seen: Version| {
-                let version = hlc.stamp_after(now, node_id(node).0, seen);
+            let stamp = |observed: Version| {
+                let version = hlc.stamp_after(now, node_id(node).0, observed);
                 let _ = store.persist_clock(version.hlc);
                 version
             };
-            let seen = program.run(id, &mut draft, &Around { now: now.wall, actor, pusher, stamp: &stamp });
-            let parts = draft.into_parts();
+            let observed = program.run(
+                id,
+                &mut write_set,
+                &WriteSetEnv { now: now.wall, actor, writer_id, stamp: &stamp },
+            );
+            let parts = write_set.into_parts();
             let rows = parts
                 .iter()
                 .filter(|part| !part.rows.is_absent())
                 .map(|part| (part.key().hash64(), part.rows.newest_version()));
             shell.env.receipts.begin_transaction(tag, rows.collect());
-            core.commit(shell, now, tag, parts, levels, is_fresh, held);
-            seen
+            core.commit(shell, now, tag, parts, levels, is_fresh, held_locks);
+            observed
         });
-        if let (Some(attempt), Some(seen)) = (self.transactions.open.get_mut(&id), seen) {
-            attempt.seen = seen;
+        if let (Some(attempt), Some(observed)) = (self.transactions.open.get_mut(&id), observed) {
+            attempt.observed = observed;
         }
     }
 
     /// Handles the outcome of one of a transaction's operations.
-    pub(crate) fn transacted(&mut self, tag: Tag, outcome: Outcome) {
-        let (id, place) = (id_of(tag), tag.0 & 0xff);
-        let tries = tag.0 >> 8 & 0xff;
-        if id == NOBODY {
+    pub(crate) fn handle_transaction_outcome(&mut self, tag: Tag, outcome: Outcome) {
+        let (id, key_index) = (id_of(tag), tag.0 & 0xff);
+        let retries = tag.0 >> 8 & 0xff;
+        if id == NO_TRANSACTION {
             return;
         }
-        let Some(attempt) = self.transactions.open.get_mut(&id).filter(|attempt| attempt.tries == tries)
+        let Some(attempt) = self.transactions.open.get_mut(&id).filter(|attempt| attempt.retries == retries)
         else {
             return self.violated(Err(format!("transaction {id} ended a second time, with {outcome:?}")));
         };
-        if place != COMMIT {
-            attempt.unread -= 1;
+        if key_index != COMMIT {
+            attempt.pending_reads -= 1;
             match outcome {
                 Outcome::Record(record) => {
-                    attempt.draft.read(KeyRef::new(0, &program::name(place as usize)), record);
+                    attempt.write_set.read(KeyRef::new(0, &program::name(key_index as usize)), record);
                 }
-                _ => attempt.is_unreadable = true,
+                _ => attempt.has_read_failed = true,
             }
-            match (attempt.unread, attempt.is_unreadable) {
-                (0, true) => self.end_transaction(id, End::Refused),
+            match (attempt.pending_reads, attempt.has_read_failed) {
+                (0, true) => self.end_transaction(id, TransactionStatus::Rejected),
                 (0, false) => self.run_transaction(id),
                 _ => {}
             }
             return;
         }
-        let (node, begun_at) = (attempt.node, attempt.committed_at.unwrap_or_default());
-        let took = self.env.queue.now() - begun_at;
-        if took > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < begun_at {
-            let what = format!("transaction {id} took {} ms: {:?}", took / MS, attempt.program);
-            return self.violated(Err(what));
+        let (node, started_at) = (attempt.node, attempt.committed_at.unwrap_or_default());
+        let elapsed = self.env.queue.now() - started_at;
+        if elapsed > 2 * OPERATION_TIME_MAX && self.resumed_at[node] < started_at {
+            let message = format!("transaction {id} took {} ms: {:?}", elapsed / MS, attempt.program);
+            return self.violated(Err(message));
         }
         let end = match outcome {
-            Outcome::Stale { held, is_behind } if tries + 1 < TRIES_MAX => {
-                attempt.tries += 1;
+            Outcome::Stale { retry_id: held_locks, is_behind } if retries + 1 < ATTEMPTS_MAX => {
+                attempt.retries += 1;
                 attempt.is_fresh = is_behind;
-                attempt.held = Some(held);
-                self.report.transactions_repeated += 1;
+                attempt.held_locks = Some(held_locks);
+                self.report.transaction_retries += 1;
                 return self.read_all(id);
             }
-            Outcome::Stale { held, .. } => {
+            Outcome::Stale { retry_id: held_locks, .. } => {
                 let (worker, levels) = (attempt.worker, self.levels());
-                let tag = tag_of(NOBODY, 0, COMMIT);
+                let tag = tag_of(NO_TRANSACTION, 0, COMMIT);
                 self.nodes[node].step(&mut self.env, worker, |core, shell, now| {
-                    core.commit(shell, now, tag, Vec::new(), levels, false, Some(held));
+                    core.commit(shell, now, tag, Vec::new(), levels, false, Some(held_locks));
                 });
-                End::Refused
+                TransactionStatus::Rejected
             }
             Outcome::Record(record) => {
-                self.read_plainly(id, record);
-                End::Done(None)
+                self.check_plain_read(id, record);
+                TransactionStatus::Done(None)
             }
-            Outcome::Committed => End::Done(None),
+            Outcome::Committed => TransactionStatus::Done(None),
             Outcome::Modified(reply) => {
-                if let (Program::Increment, ModifyReply::Integer(number)) = (attempt.program, reply) {
-                    attempt.seen.number = Some(number);
+                if let (Program::Increment, RmwReply::Integer(number)) = (attempt.program, reply) {
+                    attempt.observed.number = Some(number);
                 }
-                End::Done(None)
+                TransactionStatus::Done(None)
             }
-            Outcome::Written(version) => End::Done(Some(version)),
+            Outcome::Written(version) => TransactionStatus::Done(Some(version)),
             Outcome::Failed(
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
-                | Failure::ClockUnsettled
+                | Failure::ClockUnverified
                 | Failure::InDoubt
-                | Failure::NobodyLeads
+                | Failure::NoPrimary
                 | Failure::Overloaded,
-            ) => End::Refused,
-            Outcome::Failed(_) => End::InDoubt,
-            other => return self.violated(Err(format!("transaction {id} has the unexpected outcome {other:?}"))),
+            ) => TransactionStatus::Rejected,
+            Outcome::Failed(_) => TransactionStatus::InDoubt,
+            other => {
+                return self.violated(Err(format!("transaction {id} has the unexpected outcome {other:?}")));
+            }
         };
         self.end_transaction(id, end);
     }
 
     /// A sloppy read ignores an intent whose acceptors are on the other side of a partition.
     fn reads_wait_for_intents(&self) -> bool {
-        self.plan.transactions.is_some_and(|terms| terms.is_isolated)
+        self.plan.transactions.is_some_and(|settings| settings.is_serializable)
     }
 
     /// Checks `record`, which the plain read of attempt `id` has returned.
-    fn read_plainly(&mut self, id: u64, record: Record) {
+    fn check_plain_read(&mut self, id: u64, record: Record) {
         let (now, is_checked) = (self.env.queue.now(), self.reads_wait_for_intents());
         let Some(attempt) = self.transactions.open.get_mut(&id) else { return };
-        let mut draft = Draft::default();
-        draft.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
-        attempt.seen = look(attempt.program, &mut draft, now);
-        let (Program::Peek { account }, true) = (attempt.program, is_checked) else {
-            attempt.seen.number = attempt.seen.number.filter(|_| is_checked);
+        let mut write_set = WriteSet::default();
+        write_set.read(KeyRef::new(0, &program::name(attempt.program.keys()[0])), record);
+        attempt.observed = observe(attempt.program, &mut write_set, now);
+        let (Program::ReadLedger { account }, true) = (attempt.program, is_checked) else {
+            attempt.observed.number = attempt.observed.number.filter(|_| is_checked);
             return;
         };
-        let verdict =
-            self.transactions.books.judge_shown(account, &attempt.seen.ledger, (attempt.begun_at, now));
+        let verdict = self.transactions.checker.check_ledger_read(
+            account,
+            &attempt.observed.ledger,
+            (attempt.started_at, now),
+        );
         self.violated(verdict);
     }
 
-    fn end_transaction(&mut self, id: u64, end: End) {
+    fn end_transaction(&mut self, id: u64, end: TransactionStatus) {
         let Some(attempt) = self.transactions.open.remove(&id) else { return };
         let now = self.env.queue.now();
-        let place = match end {
-            End::Done(_) => 0,
-            End::Refused => 1,
-            End::InDoubt => 2,
+        let outcome_index = match end {
+            TransactionStatus::Done(_) => 0,
+            TransactionStatus::Rejected => 1,
+            TransactionStatus::InDoubt => 2,
         };
-        self.report.transactions[place] += 1;
-        let (took, is_timely) =
-            (now - attempt.begun_at, self.plan.transactions.is_some_and(|terms| terms.is_timely));
+        self.report.transactions[outcome_index] += 1;
+        let (elapsed, has_latency_bound) = (
+            now - attempt.started_at,
+            self.plan.transactions.is_some_and(|settings| settings.has_latency_bound),
+        );
         let was_running =
-            self.resumed_at[attempt.node] < attempt.begun_at && !self.nodes[attempt.node].is_paused;
-        if is_timely && was_running && took > LATENCY_MAX {
+            self.resumed_at[attempt.node] < attempt.started_at && !self.nodes[attempt.node].is_paused;
+        if has_latency_bound && was_running && elapsed > LATENCY_MAX {
             self.violated(Err(format!(
                 "transaction {id} took {} ms with one node down: {attempt:?}",
-                took / MS
+                elapsed / MS
             )));
         }
-        let is_isolated = self.plan.transactions.is_some_and(|terms| terms.is_isolated);
+        let is_serializable = self.plan.transactions.is_some_and(|settings| settings.is_serializable);
         let since = attempt.committed_at.unwrap_or(now);
-        let Attempt { client, program, seen, .. } = attempt;
-        let verdict = self.transactions.books.end(id, end, (since, now), &seen, is_isolated);
-        let verdict =
-            verdict.map_err(|what| format!("{what}\ntransaction {id} of node {}: {program:?}", attempt.node));
+        let Attempt { client, program, observed, .. } = attempt;
+        let verdict = self.transactions.checker.end(id, end, (since, now), &observed, is_serializable);
+        let verdict = verdict
+            .map_err(|message| format!("{message}\ntransaction {id} of node {}: {program:?}", attempt.node));
         self.violated(verdict);
-        let has_failed = !matches!(end, End::Done(_));
+        let has_failed = !matches!(end, TransactionStatus::Done(_));
         let is_late = self.recovered_at.is_some_and(|at| since >= at);
-        if has_failed && is_late && is_isolated && attempt.tries + 1 < TRIES_MAX {
+        if has_failed && is_late && is_serializable && attempt.retries + 1 < ATTEMPTS_MAX {
             self.violated(Err(format!(
                 "transaction {id} failed after the cluster had recovered: {program:?} {end:?}"
             )));
@@ -392,27 +405,30 @@ impl World {
         if has_failed && self.env.random.chance(700) || self.env.random.chance(100) {
             self.clients[client].reconnect(&mut self.env.random, self.plan.nodes);
         }
-        let delay = self.env.random.below(self.plan.think) + MS;
+        let delay = self.env.random.below(self.plan.think_time) + MS;
         self.env.queue.after(delay, Event::Client { client });
     }
 
     /// Ends the transactions of a stopped node. Those that were committing are in doubt.
     pub(crate) fn transactions_lost(&mut self, node: usize) {
-        let is_there = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
-        let lost: Vec<u64> = self.transactions.open.iter().filter_map(is_there).collect();
+        let on_node = |(id, attempt): (&u64, &Attempt)| (attempt.node == node).then_some(*id);
+        let lost: Vec<u64> = self.transactions.open.iter().filter_map(on_node).collect();
         for id in lost {
             let is_committing = self.transactions.open[&id].committed_at.is_some();
-            self.end_transaction(id, if is_committing { End::InDoubt } else { End::Refused });
+            self.end_transaction(
+                id,
+                if is_committing { TransactionStatus::InDoubt } else { TransactionStatus::Rejected },
+            );
         }
     }
 
     /// Adds the run's parameters to a failure message.
-    pub(crate) fn about_transactions(&self, what: &str) -> String {
-        let Plan { nodes, replication, faults, transactions, is_changing, fsync, .. } = &self.plan;
+    pub(crate) fn describe_transaction_failure(&self, message: &str) -> String {
+        let RunPlan { nodes, replication, faults, transactions, has_ring_changes, fsync, .. } = &self.plan;
         let now = self.env.queue.now() as f64 / SECOND as f64;
         format!(
-            "at {now:.6} s: {what}\n{nodes} nodes, RF {replication}, {transactions:?}, {fsync:?}, \
-             ring changes {is_changing}, faults {faults:?}"
+            "at {now:.6} s: {message}\n{nodes} nodes, RF {replication}, {transactions:?}, {fsync:?}, \
+             ring changes {has_ring_changes}, faults {faults:?}"
         )
     }
 
@@ -421,34 +437,35 @@ impl World {
         if let Some((id, attempt)) = self.transactions.open.first_key_value() {
             return Err(format!("transaction {id} never ended: {attempt:?}"));
         }
-        let is_isolated = self.plan.transactions.is_some_and(|terms| terms.is_isolated);
+        let is_serializable = self.plan.transactions.is_some_and(|settings| settings.is_serializable);
         let now = self.env.queue.now();
-        let mut draft = Draft::default();
+        let mut write_set = WriteSet::default();
         for key in 0..program::KEYS {
             let name = program::name(key);
             let key_ref = KeyRef::new(0, &name);
-            let owners = self.ring.replicas(key_ref.slot()).iter().map(|id| self.env.names[id]);
-            let records: Vec<_> = owners.map(|node| (node, self.nodes[node].holds(key_ref))).collect();
-            let meaning = |at: usize| crate::checkers::convergence::meaning(&records[at].1, key_ref);
-            if let Some(at) = (1..records.len()).find(|&at| meaning(at) != meaning(0)) {
+            let owners = self.ring.replicas(key_ref.slot()).iter().map(|id| self.env.node_indices[id]);
+            let records: Vec<_> =
+                owners.map(|node| (node, self.nodes[node].stored_record(key_ref))).collect();
+            let normalized = |at: usize| crate::checkers::convergence::normalize(&records[at].1, key_ref);
+            if let Some(at) = (1..records.len()).find(|&at| normalized(at) != normalized(0)) {
                 let name = String::from_utf8_lossy(&name).into_owned();
                 return Err(format!("the replicas of {name} differ: {:?}, {:?}", records[0], records[at]));
             }
-            draft.read(key_ref, records[0].1.clone());
+            write_set.read(key_ref, records[0].1.clone());
         }
-        for program in [Program::Audit, Program::Count] {
-            let seen = look(program, &mut draft, now);
-            if is_isolated {
-                self.transactions.books.judge(&seen, (now, now))?;
+        for program in [Program::Audit, Program::ReadLists] {
+            let observed = observe(program, &mut write_set, now);
+            if is_serializable {
+                self.transactions.checker.check_snapshot(&observed, (now, now))?;
             } else {
-                self.transactions.books.judge_kept(&seen)?;
+                self.transactions.checker.check_nothing_lost(&observed)?;
             }
         }
-        if !is_isolated {
+        if !is_serializable {
             return Ok(());
         }
-        let number = look(Program::Glance, &mut draft, now).number.unwrap_or_default();
-        self.transactions.books.judge_last_number(number, now)?;
-        self.transactions.books.check_order()
+        let number = observe(Program::ReadSequence, &mut write_set, now).number.unwrap_or_default();
+        self.transactions.checker.check_final_sequence_value(number, now)?;
+        self.transactions.checker.check_order()
     }
 }

@@ -4,8 +4,8 @@
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::Levels;
 
-use crate::history::{Action, Kind};
-use crate::plan::Plan;
+use crate::history::{Action, KeyKind};
+use crate::plan::RunPlan;
 use crate::queue::Micros;
 use crate::random::Random;
 
@@ -15,19 +15,19 @@ const ALL: Consistency = Consistency::All;
 
 /// An operation that is not yet submitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Intent {
+pub(crate) struct PlannedOperation {
     pub(crate) key: usize,
     pub(crate) action: Action,
     pub(crate) levels: Levels,
 }
 
 /// A client's next step: usually one operation, and sometimes several at once, like MGET and MSET.
-pub(crate) fn step(random: &mut Random, plan: &Plan) -> Vec<Intent> {
+pub(crate) fn step(random: &mut Random, plan: &RunPlan) -> Vec<PlannedOperation> {
     let count = if random.chance(120) { random.within(2..5) } else { 1 };
-    (0..count).map(|_| intent(random, plan)).collect()
+    (0..count).map(|_| plan_operation(random, plan)).collect()
 }
 
-fn intent(random: &mut Random, plan: &Plan) -> Intent {
+fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     let mut key = random.index(plan.keys.len());
     if random.chance(plan.hot_per_mille) {
         let kind = plan.keys[key].kind;
@@ -39,77 +39,77 @@ fn intent(random: &mut Random, plan: &Plan) -> Intent {
         let (read, write) = (levels.read.max(QUORUM), levels.write.max(QUORUM));
         levels = Levels { read, write, quorums: Quorums::Strict };
     }
-    Intent { key, action, levels }
+    PlannedOperation { key, action, levels }
 }
 
 /// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that its replies must be unique.
 /// Every second counter is, except in scenarios that prescribe their levels.
-fn is_sequence(key: usize, plan: &Plan) -> bool {
-    plan.keys[key].kind == Kind::Counter && key % 2 == 1 && !plan.is_quorum_only
+fn is_sequence(key: usize, plan: &RunPlan) -> bool {
+    plan.keys[key].kind == KeyKind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }
 
-fn action(random: &mut Random, kind: Kind) -> Action {
-    let ttl_ms = |random: &mut Random| Some(random.skewed(50..30_000));
+fn action(random: &mut Random, kind: KeyKind) -> Action {
+    let ttl_ms = |random: &mut Random| Some(random.log_uniform(50..30_000));
     let delta = 1 + random.below(9) as i64;
     match (kind, random.below(100)) {
-        (Kind::Register, 0..45) => Action::Get,
-        (Kind::Register, 45..85) => Action::Set { ttl_ms: None },
-        (Kind::Register, _) => Action::Delete,
-        (Kind::Expiring, 0..50) => Action::Get,
-        (Kind::Expiring, 50..80) => Action::Set { ttl_ms: ttl_ms(random) },
-        (Kind::Expiring, 80..90) => Action::GetExpire { ttl_ms: ttl_ms(random).filter(|_| delta > 3) },
-        (Kind::Expiring, _) => Action::Delete,
-        (Kind::Counter, 0..40) => Action::Get,
-        (Kind::Counter, _) => Action::Add { delta },
-        (Kind::Log, 0..50) => Action::Get,
-        (Kind::Log, _) => Action::Append,
-        (Kind::Lock, 0..30) => Action::Get,
-        (Kind::Lock, _) => Action::Acquire,
-        (Kind::String, 0..30) => Action::Get,
-        (Kind::String, 30..45) => Action::Set { ttl_ms: None },
-        (Kind::String, 45..50) => Action::Delete,
-        (Kind::String, 50..70) => Action::Append,
-        (Kind::String, 70..85) => Action::Acquire,
-        (Kind::String, _) => Action::GetDelete,
+        (KeyKind::Register, 0..45) => Action::Get,
+        (KeyKind::Register, 45..85) => Action::Set { ttl_ms: None },
+        (KeyKind::Register, _) => Action::Delete,
+        (KeyKind::Expiring, 0..50) => Action::Get,
+        (KeyKind::Expiring, 50..80) => Action::Set { ttl_ms: ttl_ms(random) },
+        (KeyKind::Expiring, 80..90) => Action::GetExpire { ttl_ms: ttl_ms(random).filter(|_| delta > 3) },
+        (KeyKind::Expiring, _) => Action::Delete,
+        (KeyKind::Counter, 0..40) => Action::Get,
+        (KeyKind::Counter, _) => Action::Add { delta },
+        (KeyKind::Log, 0..50) => Action::Get,
+        (KeyKind::Log, _) => Action::Append,
+        (KeyKind::Lock, 0..30) => Action::Get,
+        (KeyKind::Lock, _) => Action::Acquire,
+        (KeyKind::String, 0..30) => Action::Get,
+        (KeyKind::String, 30..45) => Action::Set { ttl_ms: None },
+        (KeyKind::String, 45..50) => Action::Delete,
+        (KeyKind::String, 50..70) => Action::Append,
+        (KeyKind::String, 70..85) => Action::Acquire,
+        (KeyKind::String, _) => Action::GetDelete,
         // The client generates the writes that follow a VC.GET.
-        (Kind::Siblings, 0..55) => Action::GetSiblings,
-        (Kind::Siblings, 55..60) => Action::Get,
-        (Kind::Siblings, 60..70) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
-        (Kind::Siblings, _) => Action::SetSibling { from: None, ttl_ms: None },
-        (Kind::Set, 0..40) => Action::Get,
-        (Kind::Set, _) => Action::AddMember,
-        (Kind::Queue, 0..20) => Action::Get,
-        (Kind::Queue, 20..58) => Action::Push { is_left: delta == 1 },
-        (Kind::Queue, _) => Action::Pop { is_left: delta != 1 },
-        (Kind::Mixed, 0..15) => Action::Get,
-        (Kind::Mixed, 15..22) => Action::GetSiblings,
-        (Kind::Mixed, 22..28) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
-        (Kind::Mixed, 28..35) => Action::Set { ttl_ms: None },
-        (Kind::Mixed, 35..45) => Action::Set { ttl_ms: ttl_ms(random) },
-        (Kind::Mixed, 45..55) => Action::Delete,
-        (Kind::Mixed, 55..70) => Action::Add { delta },
-        (Kind::Mixed, 70..80) => Action::Append,
-        (Kind::Mixed, 80..87) => Action::Acquire,
-        (Kind::Mixed, 87..94) => Action::GetDelete,
-        (Kind::Mixed, _) => Action::GetExpire { ttl_ms: ttl_ms(random).filter(|_| delta > 3) },
+        (KeyKind::Siblings, 0..55) => Action::GetSiblings,
+        (KeyKind::Siblings, 55..60) => Action::Get,
+        (KeyKind::Siblings, 60..70) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
+        (KeyKind::Siblings, _) => Action::SetSibling { from: None, ttl_ms: None },
+        (KeyKind::Set, 0..40) => Action::Get,
+        (KeyKind::Set, _) => Action::AddMember,
+        (KeyKind::Queue, 0..20) => Action::Get,
+        (KeyKind::Queue, 20..58) => Action::Push { is_left: delta == 1 },
+        (KeyKind::Queue, _) => Action::Pop { is_left: delta != 1 },
+        (KeyKind::Mixed, 0..15) => Action::Get,
+        (KeyKind::Mixed, 15..22) => Action::GetSiblings,
+        (KeyKind::Mixed, 22..28) => Action::SetSibling { from: None, ttl_ms: ttl_ms(random) },
+        (KeyKind::Mixed, 28..35) => Action::Set { ttl_ms: None },
+        (KeyKind::Mixed, 35..45) => Action::Set { ttl_ms: ttl_ms(random) },
+        (KeyKind::Mixed, 45..55) => Action::Delete,
+        (KeyKind::Mixed, 55..70) => Action::Add { delta },
+        (KeyKind::Mixed, 70..80) => Action::Append,
+        (KeyKind::Mixed, 80..87) => Action::Acquire,
+        (KeyKind::Mixed, 87..94) => Action::GetDelete,
+        (KeyKind::Mixed, _) => Action::GetExpire { ttl_ms: ttl_ms(random).filter(|_| delta > 3) },
     }
 }
 
 /// Chooses consistency levels. Logs and locks are written at QUORUM, as a real application would. Most other
 /// kinds use any level.
-fn levels(random: &mut Random, kind: Kind, action: Action, plan: &Plan) -> Levels {
+fn levels(random: &mut Random, kind: KeyKind, action: Action, plan: &RunPlan) -> Levels {
     let choices: &[Consistency] =
         if plan.is_quorum_only { &[QUORUM] } else { &[ONE, QUORUM, QUORUM, QUORUM, ALL] };
     let one = |random: &mut Random| random.pick(choices);
     let quorums = if random.chance(plan.sloppy_per_mille) { Quorums::Sloppy } else { Quorums::Strict };
     match kind {
-        Kind::String => Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Strict },
-        Kind::Log | Kind::Lock if !action.is_read() => Levels { read: QUORUM, write: QUORUM, quorums },
+        KeyKind::String => Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Strict },
+        KeyKind::Log | KeyKind::Lock if !action.is_read() => Levels { read: QUORUM, write: QUORUM, quorums },
         _ => Levels { read: one(random), write: one(random), quorums },
     }
 }
 
 /// A client's think time before its next step.
-pub(crate) fn think(random: &mut Random, plan: &Plan) -> Micros {
-    random.below(plan.think.max(1))
+pub(crate) fn think_time(random: &mut Random, plan: &RunPlan) -> Micros {
+    random.below(plan.think_time.max(1))
 }

@@ -8,69 +8,69 @@ use gyre_cluster::outcome::Outcome;
 use gyre_cluster::ring::Ring;
 use gyre_storage::Record;
 
-use crate::checkers::{Checkers, Loss};
+use crate::checkers::{Checkers, DataLoss};
 use crate::client::Client;
-use crate::control::CONTROLLING_WORKER;
-use crate::copies::Copies;
-use crate::event::{Event, NodeLocal};
+use crate::client_cache::CacheEntries;
+use crate::control::CONTROL_WORKER;
+use crate::environment::Env;
+use crate::event::{Event, NodeEvent};
 use crate::fault::FaultEvent;
-use crate::flush::Known;
+use crate::flush::KnownVersions;
 use crate::freeze::Freeze;
-use crate::history::{End, History};
-use crate::lapse::topology;
+use crate::history::{History, OperationStatus};
+use crate::membership::topology;
 use crate::mutation::Mutation;
 use crate::network::{LinkIndex, Network, Packet};
 use crate::node::{Node, node_id};
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use crate::queue::{MS, Micros, SECOND};
-use crate::report::Report;
-use crate::surroundings::Env;
-use crate::transactions::{Transactions, is_of_transaction};
+use crate::report::SimulationReport;
+use crate::transactions::{Transactions, is_transaction_tag};
 
 /// The vnodes of each node: few, so that small clusters differ from seed to seed.
 const VNODES: u32 = 8;
 
 /// More events than this per node and simulated second indicate a livelock.
-const EVENTS_A_SECOND_MAX: u64 = 100_000;
+const EVENTS_PER_SECOND_MAX: u64 = 100_000;
 
 /// A cluster with its clients and faults.
 pub(crate) struct World {
-    pub(crate) plan: Plan,
+    pub(crate) plan: RunPlan,
     pub(crate) ring: Arc<Ring>,
     pub(crate) env: Env,
     pub(crate) nodes: Vec<Node>,
     pub(crate) clients: Vec<Client>,
     pub(crate) history: History,
     pub(crate) checkers: Checkers,
-    pub(crate) report: Report,
+    pub(crate) report: SimulationReport,
     /// The first violation.
     pub(crate) violation: Option<String>,
     /// The key that was checked last.
-    pub(crate) judged: usize,
+    pub(crate) last_checked_key: usize,
     /// Outcomes of the simulation's own operations.
-    pub(crate) own: BTreeMap<u64, Outcome>,
+    pub(crate) internal_outcomes: BTreeMap<u64, Outcome>,
     /// Whether fault injection has stopped.
     pub(crate) is_healing: bool,
     /// Whether clients have stopped starting new operations.
-    pub(crate) is_resting: bool,
+    pub(crate) are_clients_stopped: bool,
     /// The time from which every operation must succeed.
     pub(crate) recovered_at: Option<Micros>,
     /// The current second, and the number of events before it.
-    pace: (Micros, u64),
+    event_rate_window: (Micros, u64),
     /// The number of faults injected.
-    pub(crate) strikes: u64,
+    pub(crate) faults_injected: u64,
     /// The causal contexts that VC.GET returned, by operation.
     pub(crate) contexts: BTreeMap<u64, Vec<u8>>,
     /// Nodes whose disk has failed to sync, so that a restart may lose rows.
     pub(crate) unsafe_disks: BTreeSet<usize>,
     /// The client-side cache entries.
-    pub(crate) copies: Copies,
+    pub(crate) cache_entries: CacheEntries,
     /// Nodes that have lost their disk.
     pub(crate) disks_lost: BTreeSet<usize>,
     /// The versions known to be written when each flush started, by the flush's tag.
-    pub(crate) flushes: BTreeMap<u64, Known>,
+    pub(crate) flushes: BTreeMap<u64, KnownVersions>,
     /// When each node's clock was last corrected.
-    pub(crate) clock_right_at: Vec<Option<Micros>>,
+    pub(crate) clock_reset_at: Vec<Option<Micros>>,
     /// When each node last lost rows.
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
     /// The start and end of each node's last absence.
@@ -88,10 +88,10 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(plan: Plan) -> World {
+    pub(crate) fn new(plan: RunPlan) -> World {
         let topology = topology(&plan, VNODES);
         let mut env = Env::new(&plan, topology);
-        let ring = Arc::clone(&env.rings.present);
+        let ring = Arc::clone(&env.rings.current);
         let checkers = Checkers::new(&plan, &ring, &env);
         let nodes = (0..plan.nodes).map(|index| Node::new(index, plan.store_options())).collect();
         let clients = (0..plan.clients).map(|_| Client::new(&mut env.random, plan.nodes)).collect();
@@ -102,21 +102,21 @@ impl World {
             clients,
             history: History::default(),
             checkers,
-            report: Report::new(&plan),
+            report: SimulationReport::new(&plan),
             violation: None,
-            judged: 0,
-            own: BTreeMap::new(),
+            last_checked_key: 0,
+            internal_outcomes: BTreeMap::new(),
             is_healing: false,
-            is_resting: false,
+            are_clients_stopped: false,
             recovered_at: None,
-            pace: (0, 0),
-            strikes: 0,
+            event_rate_window: (0, 0),
+            faults_injected: 0,
             contexts: BTreeMap::new(),
             unsafe_disks: BTreeSet::new(),
-            copies: Copies::new(),
+            cache_entries: CacheEntries::new(),
             disks_lost: BTreeSet::new(),
             flushes: BTreeMap::new(),
-            clock_right_at: vec![None; plan.nodes],
+            clock_reset_at: vec![None; plan.nodes],
             rows_lost_at: vec![None; plan.nodes],
             absences: vec![None; plan.nodes],
             synced_at: vec![0; plan.nodes],
@@ -142,22 +142,22 @@ impl World {
             let delay = self.env.random.within(500 * MS..2 * SECOND);
             self.env.queue.after(delay, Event::Client { client });
         }
-        if let Some((at, length)) = self.plan.split {
-            self.env.queue.after(at, Event::Fault(FaultEvent::Split(length)));
+        if let Some((at, duration)) = self.plan.split {
+            self.env.queue.after(at, Event::Fault(FaultEvent::Split(duration)));
         }
-        if !self.plan.away.is_empty() {
+        if !self.plan.outage_durations.is_empty() {
             let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
-            self.env.queue.after(delay, Event::Fault(FaultEvent::Away));
+            self.env.queue.after(delay, Event::Fault(FaultEvent::LongOutage));
         }
         // A scenario with a duration of zero submits its own orders, before the clients stop.
-        if self.plan.is_changing && self.plan.duration > 0 {
-            self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::Order));
+        if self.plan.has_ring_changes && self.plan.duration > 0 {
+            self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::RingChange));
         }
         if self.plan.flush_gap.is_some() {
             self.env.queue.after(SECOND, Event::Flush);
         }
         if !self.plan.faults.is_empty() {
-            self.env.queue.after(2 * SECOND, Event::Fault(FaultEvent::Strike));
+            self.env.queue.after(2 * SECOND, Event::Fault(FaultEvent::Inject));
         }
     }
 
@@ -168,32 +168,32 @@ impl World {
     pub(crate) fn run_until(&mut self, end: Micros) -> Result<(), String> {
         while let Some(event) = self.env.queue.next_until(end) {
             self.report.events += 1;
-            self.check_pace()?;
-            self.happen(event);
-            if self.env.silences > 0 {
-                self.checkers.somebody_was_silent();
+            self.check_livelock()?;
+            self.dispatch(event);
+            if self.env.link_stalls > 0 {
+                self.checkers.record_unresponsive_peer();
             }
             self.deliver();
-            self.drop_copies()?;
-            if self.env.is_ring_torn {
+            self.deliver_invalidations()?;
+            if self.env.has_conflicting_plans {
                 return Err("two different ring plans were decided for one epoch".into());
             }
             let violation = self.violation.take().or_else(|| self.env.journal.violation());
-            if let Some(what) = violation.or_else(|| self.env.receipts.violation()) {
-                return Err(what);
+            if let Some(message) = violation.or_else(|| self.env.receipts.violation()) {
+                return Err(message);
             }
         }
         Ok(())
     }
 
     /// Detects a livelocked core, which would keep virtual time from advancing.
-    fn check_pace(&mut self) -> Result<(), String> {
+    fn check_livelock(&mut self) -> Result<(), String> {
         let second = self.env.queue.now() / SECOND;
-        if self.pace.0 != second {
-            self.pace = (second, self.report.events);
+        if self.event_rate_window.0 != second {
+            self.event_rate_window = (second, self.report.events);
         }
-        let events = self.report.events - self.pace.1;
-        if events < EVENTS_A_SECOND_MAX * self.plan.nodes as u64 {
+        let events = self.report.events - self.event_rate_window.1;
+        if events < EVENTS_PER_SECOND_MAX * self.plan.nodes as u64 {
             return Ok(());
         }
         Err(format!("livelock: {events} events in one simulated second"))
@@ -201,12 +201,12 @@ impl World {
 
     /// Records a violation, if `verdict` is one.
     pub(crate) fn violated(&mut self, verdict: Result<(), String>) {
-        if let Err(what) = verdict {
-            self.violation.get_or_insert(what);
+        if let Err(message) = verdict {
+            self.violation.get_or_insert(message);
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         if let Some(node) = event.node(self.plan.nodes)
             && self.nodes[node].is_paused
         {
@@ -224,34 +224,34 @@ impl World {
             }
             Event::LinkBroken { link, connection } => self.link_down(link, connection),
             Event::Dial { link } => self.dial(link),
-            Event::Worker { at, boot, local } => {
+            Event::Worker { at, boot, payload } => {
                 if self.nodes[at.node].boot == boot {
-                    self.nodes[at.node].local(&mut self.env, at.worker, local);
-                    self.look_at_disk(at.node);
+                    self.nodes[at.node].handle_worker_event(&mut self.env, at.worker, payload);
+                    self.check_disk(at.node);
                 }
             }
-            Event::Node { node, boot, local } => {
+            Event::Node { node, boot, payload } => {
                 if self.nodes[node].boot == boot {
-                    self.node_local(node, local);
+                    self.handle_node_event(node, payload);
                 }
             }
             Event::Invoke { node, tag } => self.invoke(node, tag),
             Event::Client { client } => self.client(client),
-            Event::Patience { tag } => self.patience(tag),
+            Event::ClientTimeout { tag } => self.handle_client_timeout(tag),
             Event::Fault(fault) => self.fault(fault),
-            Event::Flush => self.flush_and_wait(),
+            Event::Flush => self.start_flush(),
         }
     }
 
     fn packet(&mut self, packet: Packet) {
         let Env { queue, random, network, .. } = &mut self.env;
-        let Some(packet) = network.arrives(queue, random, packet) else { return };
+        let Some(packet) = network.try_deliver(queue, random, packet) else { return };
         let receiver = packet.receiver(self.plan.nodes);
         if !self.nodes[receiver].receive(&mut self.env, &packet) {
-            self.report.clock_refusals += 1;
+            self.report.clock_rejections += 1;
             let (link, connection) = (packet.link, packet.connection);
             // The rejecting side closes the link. The owner is notified immediately or slightly later.
-            let delay = if packet.is_answer { 0 } else { MS };
+            let delay = if packet.is_response { 0 } else { MS };
             self.env.queue.after(delay, Event::LinkBroken { link, connection });
         }
     }
@@ -284,7 +284,7 @@ impl World {
         let is_reached = self.nodes[peer].is_running()
             && !self.env.network.is_blocked(owner.node, peer)
             && !self.env.network.is_blocked(peer, owner.node);
-        if !is_reached || self.is_refused(owner.node, peer) || !self.env.network.connect(link) {
+        if !is_reached || self.rejects_connection(owner.node, peer) || !self.env.network.connect(link) {
             let Env { queue, random, network, .. } = &mut self.env;
             return network.redial(queue, random, link);
         }
@@ -294,39 +294,39 @@ impl World {
             core.peer_up(shell, node_id(peer));
         });
         self.nodes[owner.node].linked(&mut self.env, owner.worker, peer, true);
-        if owner.worker == CONTROLLING_WORKER {
-            self.tell_peer(owner.node, peer);
+        if owner.worker == CONTROL_WORKER {
+            self.send_topology(owner.node, peer);
         }
     }
 
-    fn node_local(&mut self, node: usize, local: NodeLocal) {
-        let is_sync = matches!(local, NodeLocal::Sync | NodeLocal::Compact);
-        self.nodes[node].node_local(&mut self.env, local);
+    fn handle_node_event(&mut self, node: usize, payload: NodeEvent) {
+        let is_sync = matches!(payload, NodeEvent::Sync | NodeEvent::Compact);
+        self.nodes[node].handle_node_event(&mut self.env, payload);
         if is_sync && !self.nodes[node].is_poisoned() {
             self.synced_at[node] = self.env.queue.now();
         }
-        self.look_at_disk(node);
+        self.check_disk(node);
     }
 
     /// Runs store maintenance, and schedules the operator's repair of a newly failed disk.
-    fn look_at_disk(&mut self, node: usize) {
-        self.nodes[node].tend_store(&mut self.env);
-        let is_new =
-            self.nodes[node].is_poisoned() && !std::mem::replace(&mut self.nodes[node].is_noticed, true);
+    fn check_disk(&mut self, node: usize) {
+        self.nodes[node].maintain_store(&mut self.env);
+        let is_new = self.nodes[node].is_poisoned()
+            && !std::mem::replace(&mut self.nodes[node].is_failure_detected, true);
         if is_new {
             self.report.poisoned += 1;
             let delay = self.env.random.within(SECOND..10 * SECOND);
-            self.env.queue.after(delay, Event::Fault(FaultEvent::MendDisk(node)));
+            self.env.queue.after(delay, Event::Fault(FaultEvent::RepairDisk(node)));
         }
     }
 
     /// Crashes a process. Its peers detect the crash within the given time.
-    pub(crate) fn stop(&mut self, node: usize, notice: Micros) {
+    pub(crate) fn stop(&mut self, node: usize, detection_time_max: Micros) {
         if self.nodes[node].process.is_none() {
             return;
         }
-        self.report.stops += 1;
-        self.copies.retain(|(at, _), _| *at != node);
+        self.report.crashes += 1;
+        self.cache_entries.retain(|(at, _), _| *at != node);
         self.note_absence(node, true);
         self.transactions_lost(node);
         if self.env.mutation == Some(Mutation::DirtyMarkLost) {
@@ -335,35 +335,38 @@ impl World {
         for event in self.nodes[node].stop() {
             // Client connections to the node close. All other queued events are discarded.
             if let Event::Invoke { tag, .. } = event
-                && !is_of_transaction(tag)
+                && !is_transaction_tag(tag)
             {
-                self.lost(tag);
+                self.end_as_lost(tag);
             }
         }
         for (link, connection) in self.env.network.links_of(node) {
             self.link_ended(link, connection);
         }
         let Env { queue, random, network, .. } = &mut self.env;
-        network.node_stopped(queue, random, node, notice);
+        network.node_stopped(queue, random, node, detection_time_max);
         self.env.journal.stopped(node);
-        self.env.owed.stopped(node, self.env.queue.now());
-        let here = |operation: &&crate::history::Operation| {
-            operation.node == node && operation.end == End::Pending && operation.begun_at.is_some()
+        self.env.handoff.stopped(node, self.env.queue.now());
+        let is_running_here = |operation: &&crate::history::Operation| {
+            operation.node == node
+                && operation.end == OperationStatus::Pending
+                && operation.started_at.is_some()
         };
-        let tags: Vec<Tag> = self.history.unsettled().filter(here).map(|operation| operation.tag).collect();
-        tags.into_iter().for_each(|tag| self.lost(tag));
+        let tags: Vec<Tag> =
+            self.history.pending().filter(is_running_here).map(|operation| operation.tag).collect();
+        tags.into_iter().for_each(|tag| self.end_as_lost(tag));
     }
 
     /// Discards unsynced data on the machine of a stopped node.
     pub(crate) fn lose_rows(&mut self, node: usize) {
         let unsynced = self.nodes[node].disk.unsynced_batches();
-        let kept = self.env.random.index(unsynced + 1);
-        self.nodes[node].disk.crash(kept);
-        self.report.batches_lost += (unsynced - kept) as u64;
+        let surviving = self.env.random.index(unsynced + 1);
+        self.nodes[node].disk.crash(surviving);
+        self.report.batches_lost += (unsynced - surviving) as u64;
         self.rows_lost_at[node] = Some(self.env.queue.now());
         self.env.journal.clock_lost(node);
-        if unsynced != kept {
-            self.rows_are_lost(node, Loss::Power);
+        if unsynced != surviving {
+            self.handle_data_loss(node, DataLoss::Power);
         }
     }
 
@@ -375,28 +378,31 @@ impl World {
         self.report.disks_lost += 1;
         self.rows_lost_at[node] = Some(self.env.queue.now());
         self.env.journal.clock_lost(node);
-        self.rows_are_lost(node, Loss::Disk);
+        self.handle_data_loss(node, DataLoss::Disk);
     }
 
     /// After data loss on `node`, lowers the guarantees for its keys to what their replicas still hold.
-    pub(crate) fn rows_are_lost(&mut self, node: usize, loss: Loss) {
-        self.env.owed.hints_gone(self.env.queue.now());
-        if loss == Loss::Disk {
+    pub(crate) fn handle_data_loss(&mut self, node: usize, loss: DataLoss) {
+        self.env.handoff.hints_lost(self.env.queue.now());
+        if loss == DataLoss::Disk {
             // The node has also lost its part of any flush in progress.
             self.flushes.values_mut().for_each(Vec::clear);
         }
-        let held: Vec<Vec<Record>> = self.nodes.iter().map(|node| self.all_records(node)).collect();
+        let records_by_node: Vec<Vec<Record>> =
+            self.nodes.iter().map(|node| self.all_records(node)).collect();
         for key in 0..self.plan.keys.len() {
             let replicas = self.checkers.key(key).replicas.clone();
             // With sloppy quorums, the node may have been a fallback for one of the replicas.
             if !replicas.contains(&node) && self.plan.sloppy_per_mille == 0 {
                 continue;
             }
-            let records: Vec<Record> = replicas.iter().map(|&replica| held[replica][key].clone()).collect();
-            let anywhere: Vec<&Record> = held.iter().map(|records| &records[key]).collect();
-            let verdict = self.checkers.rows_lost(key, &records, &anywhere, loss, self.plan.fsync, &self.env);
+            let records: Vec<Record> =
+                replicas.iter().map(|&replica| records_by_node[replica][key].clone()).collect();
+            let node_records: Vec<&Record> = records_by_node.iter().map(|records| &records[key]).collect();
+            let verdict =
+                self.checkers.rows_lost(key, &records, &node_records, loss, self.plan.fsync, &self.env);
             if verdict.is_err() {
-                self.judged = key;
+                self.last_checked_key = key;
             }
             self.violated(verdict);
         }

@@ -1,6 +1,6 @@
 //! Tests the checkers themselves: each planted bug must be caught within a stated number of seeds.
 
-use gyre_simulation::{Failure, Mutation, Options, run_seeds};
+use gyre_simulation::{Mutation, SeedFailure, SimulationOptions, run_seeds};
 
 /// The number of cores in CI.
 const THREADS: usize = 2;
@@ -16,9 +16,9 @@ const BOUNDS: [(Mutation, u64); 43] = [
     (Mutation::QuorumOffByOne, 20),
     (Mutation::HintLostInCrash, 400),
     (Mutation::HintDroppedEarly, 300),
-    (Mutation::OwnClockBelieved, 2_000),
+    (Mutation::OwnClockTrusted, 2_000),
     (Mutation::ClockMarkForgotten, 2_000),
-    (Mutation::SweptAnew, 20),
+    (Mutation::SweepAssignsVersions, 20),
     (Mutation::TreeMissesLeaf, 120),
     (Mutation::DirtyMarkLost, 20),
     (Mutation::ActorReused, 150),
@@ -28,17 +28,17 @@ const BOUNDS: [(Mutation, u64); 43] = [
     (Mutation::DeadlineIgnored, 400),
     (Mutation::PurgedByAge, 10),
     (Mutation::TombstonePurgedAlone, 5),
-    (Mutation::HorizonNotAgreed, 5),
-    (Mutation::LapsedKept, 5),
-    (Mutation::OvertakenIgnored, 60),
-    (Mutation::ApartIgnored, 150),
-    (Mutation::LeaderFirst, 10),
-    (Mutation::ChangeUnmarked, 50),
-    (Mutation::TakenOverAccepted, 60),
-    (Mutation::TakenOverDone, 60),
+    (Mutation::WatermarkNotAgreed, 5),
+    (Mutation::ExpiredMemberKeepsData, 5),
+    (Mutation::SupersededIgnored, 60),
+    (Mutation::CasConflictIgnored, 150),
+    (Mutation::PrimaryFirst, 10),
+    (Mutation::RmwUnmarked, 50),
+    (Mutation::OldPrimaryAccepted, 60),
+    (Mutation::FailoverRunsTwice, 60),
     (Mutation::KeysUnlocked, 10),
     (Mutation::BridgeIgnored, 100),
-    (Mutation::RepairUntold, 20),
+    (Mutation::RepairSkipsInvalidation, 20),
     (Mutation::AcceptanceAssumed, 60),
     (Mutation::ValidationSkipped, 20),
     (Mutation::CoordinatorFirst, 5),
@@ -54,51 +54,58 @@ const BOUNDS: [(Mutation, u64); 43] = [
 ];
 
 /// Whether the bug is tested only nightly: rare bugs, and all but one of the tombstone GC bugs.
-fn takes_long(mutation: Mutation) -> bool {
+fn is_slow(mutation: Mutation) -> bool {
     match mutation {
         Mutation::ClockMarkForgotten
-        | Mutation::OwnClockBelieved
+        | Mutation::OwnClockTrusted
         | Mutation::HintLostInCrash
         | Mutation::HintDroppedEarly
         | Mutation::DeadlineIgnored => true,
         Mutation::TombstonePurgedAlone => false,
-        _ => mutation.is_of_purging(),
+        _ => mutation.needs_tombstone_gc(),
     }
 }
 
 #[test]
-fn deliberate_bugs_are_caught_within_their_number_of_seeds() {
+fn planted_bugs_are_caught_within_their_seed_limits() {
     assert_eq!(BOUNDS.map(|(mutation, _)| mutation), Mutation::ALL, "BOUNDS must list every mutation");
-    catch(|mutation| !takes_long(mutation));
+    assert_caught(|mutation| !is_slow(mutation));
 }
 
 #[test]
 fn transactions_without_locks_are_caught() {
     let mutation = Some(Mutation::KeysUnlocked);
-    let options = Options { mutation, is_transacting: true, ..Options::default() };
+    let options = SimulationOptions { mutation, has_transactions: true, ..SimulationOptions::default() };
     assert!(run_seeds(0..5, options, THREADS, |_, _| ()).is_err());
 }
 
 #[test]
 #[ignore = "long: make nightly"]
-fn bugs_that_take_long_are_caught() {
-    catch(takes_long);
+fn slow_planted_bugs_are_caught() {
+    assert_caught(is_slow);
 }
 
-fn catch(is_chosen: impl Fn(Mutation) -> bool) {
+fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
     for (mutation, bound) in BOUNDS.into_iter().filter(|&(mutation, _)| is_chosen(mutation)) {
-        let is_purging = mutation.is_of_purging();
-        let is_changing = mutation.is_of_the_ring();
-        let is_tracking = mutation.is_of_copies();
-        let is_transacting = mutation.is_of_transactions();
+        let has_tombstone_gc = mutation.needs_tombstone_gc();
+        let has_ring_changes = mutation.needs_ring_changes();
+        let has_client_caching = mutation.needs_client_caching();
+        let has_transactions = mutation.needs_transactions();
         // Keys with the same replicas are applied together, so this bug needs a larger cluster.
         let nodes = (mutation == Mutation::ReadsDoNotWait).then_some(8);
-        let mutation_only = Options { mutation: Some(mutation), nodes, ..Options::default() };
-        let options = Options { is_purging, is_changing, is_tracking, is_transacting, ..mutation_only };
-        let Err(Failure { seed, what }) = run_seeds(0..bound, options, THREADS, |_, _| ()) else {
+        let mutation_only =
+            SimulationOptions { mutation: Some(mutation), nodes, ..SimulationOptions::default() };
+        let options = SimulationOptions {
+            has_tombstone_gc,
+            has_ring_changes,
+            has_client_caching,
+            has_transactions,
+            ..mutation_only
+        };
+        let Err(SeedFailure { seed, message }) = run_seeds(0..bound, options, THREADS, |_, _| ()) else {
             panic!("{} was not caught within {bound} seeds", mutation.name());
         };
-        let first_line = what.lines().next().unwrap_or_default();
+        let first_line = message.lines().next().unwrap_or_default();
         println!("{}: {} seeds: {first_line}", mutation.name(), seed + 1);
     }
 }

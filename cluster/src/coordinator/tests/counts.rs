@@ -2,14 +2,14 @@
 
 use gyre_storage::{KeyCount, SLOTS, SlotSet};
 
-use super::{Bench, LINK, Tag, unavailable};
+use super::{Harness, LINK, Tag, unavailable};
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::Outcome;
 
-fn start(bench: &mut Bench) -> Tag {
-    let tag = bench.tag();
-    bench.core.count(&mut bench.shell, bench.now, tag, &SlotSet::all());
+fn start(harness: &mut Harness) -> Tag {
+    let tag = harness.tag();
+    harness.core.count(&mut harness.shell, harness.now, tag, &SlotSet::all());
     tag
 }
 
@@ -18,16 +18,16 @@ fn keys(keys: u64) -> Vec<KeyCount> {
 }
 
 /// This node counts the requested slots, with one key per slot.
-fn count_here(bench: &mut Bench) -> SlotSet {
-    let (ticket, slots) = bench.shell.counts.remove(0);
-    bench.core.counted(&mut bench.shell, bench.now, ticket, Some(keys(slots.len() as u64)));
+fn count_locally(harness: &mut Harness) -> SlotSet {
+    let (ticket, slots) = harness.shell.counts.remove(0);
+    harness.core.counted(&mut harness.shell, harness.now, ticket, Some(keys(slots.len() as u64)));
     slots
 }
 
 /// `node` counts the requested slots.
-fn count_at(bench: &mut Bench, node: u64) -> SlotSet {
+fn count_at(harness: &mut Harness, node: u64) -> SlotSet {
     let mut counted = SlotSet::default();
-    bench.answer(node, |message, request| {
+    harness.reply(node, |message, request| {
         let Message::Count { slots, .. } = message else { panic!("not a count: {message:?}") };
         counted = slots.clone();
         Message::Counted { request, counts: keys(slots.len() as u64) }
@@ -36,25 +36,25 @@ fn count_at(bench: &mut Bench, node: u64) -> SlotSet {
 }
 
 #[test]
-fn who_holds_everything_asks_nobody() {
-    let mut bench = Bench::new();
-    let tag = start(&mut bench);
-    assert!(bench.shell.sent.is_empty());
-    assert!(count_here(&mut bench) == SlotSet::all());
-    assert_eq!(bench.outcome(tag), Outcome::Counted(keys(u64::from(SLOTS))));
+fn a_replica_of_all_slots_counts_without_messages() {
+    let mut harness = Harness::new();
+    let tag = start(&mut harness);
+    assert!(harness.shell.sent.is_empty());
+    assert!(count_locally(&mut harness) == SlotSet::all());
+    assert_eq!(harness.outcome(tag), Outcome::Counted(keys(u64::from(SLOTS))));
 }
 
 #[test]
-fn every_slot_is_counted_by_one_replica_also_when_one_cannot() {
-    let mut bench = Bench::with(6, |_| true);
-    let tag = start(&mut bench);
-    let mut slots = vec![count_here(&mut bench)];
-    bench.answer(2, |_, request| Message::Failed { request, reason: Reason::Storage });
-    bench.down(3);
-    while let Some(node) = (2..=6).find(|&node| !bench.requests(node).is_empty()) {
+fn every_slot_is_counted_exactly_once_even_if_replicas_fail() {
+    let mut harness = Harness::with(6, |_| true);
+    let tag = start(&mut harness);
+    let mut slots = vec![count_locally(&mut harness)];
+    harness.reply(2, |_, request| Message::Failed { request, reason: Reason::Storage });
+    harness.down(3);
+    while let Some(node) = (2..=6).find(|&node| !harness.requests(node).is_empty()) {
         if node == 3 {
             // Requests sent before the node went down are never answered.
-            bench
+            harness
                 .shell
                 .sent
                 .iter_mut()
@@ -62,29 +62,29 @@ fn every_slot_is_counted_by_one_replica_also_when_one_cannot() {
                 .for_each(|s| s.is_answered = true);
             continue;
         }
-        slots.push(count_at(&mut bench, node));
+        slots.push(count_at(&mut harness, node));
     }
     assert_eq!(slots.iter().map(SlotSet::len).sum::<usize>(), usize::from(SLOTS));
     let mut all = SlotSet::default();
-    slots.iter().for_each(|counted| all.add(counted));
+    slots.iter().for_each(|counted| all.union_with(counted));
     assert!(all == SlotSet::all());
-    assert_eq!(bench.outcome(tag), Outcome::Counted(keys(u64::from(SLOTS))));
+    assert_eq!(harness.outcome(tag), Outcome::Counted(keys(u64::from(SLOTS))));
 }
 
 #[test]
-fn slot_without_a_live_replica_fails_the_count() {
-    let mut bench = Bench::with(6, |_| true);
-    (2..=4).for_each(|node| bench.down(node));
-    let tag = start(&mut bench);
-    assert_eq!(bench.outcome(tag), unavailable(1, 0));
+fn a_slot_without_a_live_replica_fails_the_count() {
+    let mut harness = Harness::with(6, |_| true);
+    (2..=4).for_each(|node| harness.down(node));
+    let tag = start(&mut harness);
+    assert_eq!(harness.outcome(tag), unavailable(1, 0));
 }
 
 #[test]
-fn a_peer_is_counted_for() {
-    let mut bench = Bench::new();
+fn a_count_request_from_a_peer_is_served() {
+    let mut harness = Harness::new();
     let request = RequestId(7);
     let count = Message::Count { request, slots: SlotSet::all() };
-    bench.core.receive(&mut bench.shell, bench.now, NodeId(2), LINK, count);
-    count_here(&mut bench);
-    assert_eq!(bench.responses(), [Message::Counted { request, counts: keys(u64::from(SLOTS)) }]);
+    harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, count);
+    count_locally(&mut harness);
+    assert_eq!(harness.responses(), [Message::Counted { request, counts: keys(u64::from(SLOTS)) }]);
 }

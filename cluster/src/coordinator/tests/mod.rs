@@ -1,25 +1,25 @@
 //! Unit tests of the coordinator against a scripted shell, which check the messages that it sends and when it
 //! replies.
 
-mod asks;
 mod counters;
 mod counts;
+mod failover;
 mod fence;
-mod full;
 mod groups;
-mod keepers;
-mod modifies;
+mod hint_holders;
 mod reads;
 mod receipts;
 mod recovery;
 mod resolve;
+mod rmw;
+mod rpc;
 mod scans;
 mod serving;
 mod siblings;
-mod silence;
 mod sloppy;
-mod takeover;
+mod store_states;
 mod transactions;
+mod unresponsive;
 mod writes;
 
 use std::collections::hash_map::Entry;
@@ -30,19 +30,20 @@ use std::time::Duration;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, Row, Slot, SlotSet, UnixMillis, Version};
 
 use super::forward::ForwardOp;
-use super::keepers::Keepers;
-use super::lead::Former;
+use super::hint_holders::HintHolders;
+use super::primary::PreviousAttempt;
 use super::{
-    Claim, Coordinator, CoordinatorConfig, LinkId, Lock, LockedKey, OpId, Shell, Tag, Ticket, Wanted,
+    Coordinator, CoordinatorConfig, LinkId, LockRequest, LockResult, LockedKey, OpId, ReadMode, Shell, Tag,
+    Ticket,
 };
 use crate::clock::HybridClock;
 use crate::level::{Consistency, Level};
 use crate::message::{Levels, Message, Reason, RequestId, ScanRange};
-use crate::modify::{Crowd, Modify};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
 use crate::receipt::Receipt;
 use crate::ring::{Ring, RingMember};
+use crate::rmw::{Rmw, SiblingAlert};
 use crate::time::{MonoMicros, Now};
 use crate::topology::Databases;
 
@@ -53,7 +54,7 @@ const LINK: LinkId = LinkId(77);
 /// The ID of a peer's request.
 const FORWARDED: RequestId = RequestId(5);
 /// The request timestamp of a forwarded read-modify-write (RMW).
-const ASKED_AT: Hlc = Hlc(1_000_000 << 16);
+const REQUESTED_AT: Hlc = Hlc(1_000_000 << 16);
 const WALL: UnixMillis = UnixMillis(1_000_000);
 
 /// A message that was sent.
@@ -66,18 +67,18 @@ struct Sent {
 
 /// A mock shell that records calls and returns scripted results.
 #[derive(Default)]
-struct Script {
+struct MockShell {
     sent: Vec<Sent>,
     responses: Vec<Vec<u8>>,
     applies: Vec<(Ticket, Record)>,
     /// The transaction log updates in the current batch, and the log on disk.
-    logging: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
+    log_batch: Vec<(Ticket, Vec<u8>, Option<Vec<u8>>)>,
     log: BTreeMap<Vec<u8>, Vec<u8>>,
     is_incomplete: bool,
     /// Hints stored locally: the target and the version that it missed.
     hints: Vec<(NodeId, Version)>,
     dropped_hints: usize,
-    horizons: Vec<(Ticket, Databases, Version)>,
+    flushes: Vec<(Ticket, Databases, Version)>,
     scans: Vec<(Ticket, ScanRange)>,
     counts: Vec<(Ticket, SlotSet)>,
     /// The local record in memory; if `None`, reads go to disk.
@@ -85,26 +86,26 @@ struct Script {
     /// An upper bound on the timestamp of any local string.
     newest: Hlc,
     /// The timestamp of the newest RMW that has started on this node, on any key.
-    changing: Hlc,
+    newest_rmw: Hlc,
     /// The timestamp of the newest in-doubt RMW, on any key.
-    doubtful: Hlc,
+    newest_in_doubt: Hlc,
     /// RMWs requested up to this time have failed over to another node.
-    taken_over: Hlc,
+    fenced_until: Hlc,
     /// The local record without the value of its large string.
     versions: Option<Record>,
     disk_reads: Vec<Ticket>,
     full_queues: HashSet<NodeId>,
     /// Peers whose links have stalled, and since when.
     stalled: HashMap<NodeId, MonoMicros>,
-    is_poisoned: bool,
+    has_store_failed: bool,
     locks: HashMap<u64, LockedKey<OpId>>,
-    handed_on: Vec<(OpId, u64)>,
+    granted: Vec<(OpId, u64)>,
     finished: Vec<(Tag, Outcome)>,
     receipts: HashMap<Tag, Receipt>,
-    crowds: Vec<Crowd>,
+    sibling_alerts: Vec<SiblingAlert>,
 }
 
-impl Shell for Script {
+impl Shell for MockShell {
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool {
         if self.full_queues.contains(&to) {
             return false;
@@ -130,36 +131,36 @@ impl Shell for Script {
         self.newest >= row.version.hlc
     }
 
-    fn begin_change(&mut self, _: KeyRef<'_>, version: Version) -> bool {
-        self.changing = self.changing.max(version.hlc);
-        self.doubtful < version.hlc
+    fn begin_rmw(&mut self, _: KeyRef<'_>, version: Version) -> bool {
+        self.newest_rmw = self.newest_rmw.max(version.hlc);
+        self.newest_in_doubt < version.hlc
     }
 
-    fn doubt(&mut self, _: KeyRef<'_>, version: Version) {
-        self.doubtful = self.doubtful.max(version.hlc);
+    fn mark_in_doubt(&mut self, _: KeyRef<'_>, version: Version) {
+        self.newest_in_doubt = self.newest_in_doubt.max(version.hlc);
     }
 
-    fn take_over(&mut self, _: u64, asked_at: Hlc) {
-        self.taken_over = self.taken_over.max(asked_at);
+    fn record_failover(&mut self, _: u64, requested_at: Hlc) {
+        self.fenced_until = self.fenced_until.max(requested_at);
     }
 
-    fn is_taken_over(&self, _: u64, asked_at: Hlc) -> bool {
-        self.taken_over >= asked_at
+    fn is_fenced_by_failover(&self, _: u64, requested_at: Hlc) -> bool {
+        self.fenced_until >= requested_at
     }
 
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>) {
-        self.applies.push((ticket, Record::of_row(row)));
+        self.applies.push((ticket, Record::from_row(row)));
     }
 
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>) {
-        self.logging.push((ticket, key.to_vec(), value.map(<[u8]>::to_vec)));
+        self.log_batch.push((ticket, key.to_vec(), value.map(<[u8]>::to_vec)));
     }
 
     fn is_complete(&self, _: Slot) -> bool {
         !self.is_incomplete
     }
 
-    fn hint(&mut self, target: NodeId, _key: KeyRef<'_>, missed: Version) {
+    fn store_hint(&mut self, target: NodeId, _key: KeyRef<'_>, missed: Version) {
         self.hints.push((target, missed));
     }
 
@@ -167,8 +168,8 @@ impl Shell for Script {
         self.dropped_hints += 1;
     }
 
-    fn accepts_rows(&self) -> bool {
-        !self.is_poisoned
+    fn accepts_own_cells(&self) -> bool {
+        !self.has_store_failed
     }
 
     fn read(&mut self, ticket: Ticket, _key: KeyRef<'_>) -> Option<Record> {
@@ -189,23 +190,23 @@ impl Shell for Script {
         self.counts.push((ticket, slots.clone()));
     }
 
-    fn set_horizon(&mut self, ticket: Ticket, databases: Databases, version: Version) {
-        self.horizons.push((ticket, databases, version));
+    fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version) {
+        self.flushes.push((ticket, databases, version));
     }
 
-    fn lock(&mut self, key_hash: u64, op: OpId, claim: Claim) -> Lock {
+    fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
         match self.locks.entry(key_hash) {
-            Entry::Occupied(mut key) => key.get_mut().queue(claim, op),
-            Entry::Vacant(free) => {
-                free.insert(LockedKey::new(claim));
-                Lock::Taken
+            Entry::Occupied(mut key) => key.get_mut().queue(lock_request, op),
+            Entry::Vacant(vacant) => {
+                vacant.insert(LockedKey::new(lock_request));
+                LockResult::Acquired
             }
         }
     }
 
     fn unlock(&mut self, key_hash: u64) {
-        match self.locks.get_mut(&key_hash).expect("only a held lock is released").pass_on() {
-            Some(op) => self.handed_on.push((op, key_hash)),
+        match self.locks.get_mut(&key_hash).expect("only a held lock is released").release() {
+            Some(op) => self.granted.push((op, key_hash)),
             None => drop(self.locks.remove(&key_hash)),
         }
     }
@@ -215,15 +216,15 @@ impl Shell for Script {
         self.finished.push((tag, outcome));
     }
 
-    fn crowded(&mut self, _key: KeyRef<'_>, crowd: Crowd) {
-        self.crowds.push(crowd);
+    fn report_siblings(&mut self, _key: KeyRef<'_>, sibling_alert: SiblingAlert) {
+        self.sibling_alerts.push(sibling_alert);
     }
 }
 
 /// A coordinator on node 1 of a cluster with three replicas per key and all peers alive.
-struct Bench {
+struct Harness {
     core: Coordinator,
-    shell: Script,
+    shell: MockShell,
     now: Now,
     clock: Arc<HybridClock>,
     key: String,
@@ -231,14 +232,14 @@ struct Bench {
     tags: u64,
 }
 
-impl Bench {
+impl Harness {
     /// Three nodes, and a key of which node 1 is the first replica.
-    fn new() -> Bench {
-        Bench::with(3, |replicas| replicas[0] == NodeId(1))
+    fn new() -> Harness {
+        Harness::with(3, |replicas| replicas[0] == NodeId(1))
     }
 
     /// `nodes` nodes, and a key whose preference list satisfies `is_suitable`.
-    fn with(nodes: u64, is_wanted: impl Fn(&[NodeId]) -> bool) -> Bench {
+    fn with(nodes: u64, is_suitable: impl Fn(&[NodeId]) -> bool) -> Harness {
         let member = |id| RingMember::new(NodeId(id), 16);
         let ring = Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), 3));
         let clock = Arc::new(HybridClock::default());
@@ -246,16 +247,16 @@ impl Bench {
         config.operations_max = 8;
         let mut core = Coordinator::new(config, Arc::clone(&clock), Arc::clone(&ring));
         let replicas_of = |key: &String| ring.replicas(KeyRef::new(0, key.as_bytes()).slot()).to_vec();
-        let key = (0..10_000).map(|n| format!("key-{n}")).find(|key| is_wanted(&replicas_of(key)));
+        let key = (0..10_000).map(|n| format!("key-{n}")).find(|key| is_suitable(&replicas_of(key)));
         let key = key.expect("some key has a suitable preference list");
         let replicas = replicas_of(&key);
-        let mut shell = Script { record: Some(Record::ABSENT), ..Script::default() };
+        let mut shell = MockShell { record: Some(Record::ABSENT), ..MockShell::default() };
         let now = Now { mono: MonoMicros(1_000_000), wall: WALL };
         (2..=nodes).for_each(|peer| core.peer_up(&mut shell, NodeId(peer)));
         // Pretend that the peers connected long ago.
-        core.env.peers.keepers = Keepers::default();
+        core.env.peers.hint_holders = HintHolders::default();
         core.env.peers.settled_at = Some(MonoMicros(0));
-        Bench { core, shell, now, clock, key, replicas, tags: 0 }
+        Harness { core, shell, now, clock, key, replicas, tags: 0 }
     }
 
     fn tag(&mut self) -> Tag {
@@ -266,7 +267,7 @@ impl Bench {
     fn read(&mut self, level: Consistency) -> Tag {
         let tag = self.tag();
         let key = KeyRef::new(0, self.key.as_bytes());
-        self.core.read(&mut self.shell, self.now, tag, key, Wanted::Record, level);
+        self.core.read(&mut self.shell, self.now, tag, key, ReadMode::Record, level);
         tag
     }
 
@@ -277,49 +278,42 @@ impl Bench {
         tag
     }
 
-    fn modify(&mut self, modify: &Modify<'_>, levels: impl Into<Levels>) -> Tag {
+    fn rmw(&mut self, rmw: &Rmw<'_>, levels: impl Into<Levels>) -> Tag {
         let tag = self.tag();
         let key = KeyRef::new(0, self.key.as_bytes());
-        self.core.modify(&mut self.shell, self.now, tag, key, modify, levels);
+        self.core.read_modify_write(&mut self.shell, self.now, tag, key, rmw, levels);
         tag
     }
 
     /// The peer `node` forwards an RMW to this node, with the request ID [`FORWARDED`].
-    fn forward_from(&mut self, node: u64, modify: Modify<'_>, levels: impl Into<Levels>) {
-        self.hand_from(node, modify, levels, false);
+    fn forward_from(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>) {
+        self.receive_rmw(node, rmw, levels, false);
     }
 
     /// Like `forward_from`. If `is_failover`, the RMW is a failover from node 3, which received it at
     /// [`REQUESTED_AT`] and became unresponsive.
-    fn hand_from(&mut self, node: u64, modify: Modify<'_>, levels: impl Into<Levels>, is_taken_over: bool) {
+    fn receive_rmw(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>, is_failover: bool) {
         let (key, deadline) = (KeyRef::new(0, self.key.as_bytes()), self.now.wall);
-        let (request, asked_at, levels) = (FORWARDED, ASKED_AT, levels.into());
-        let former_primary = is_taken_over.then_some(NodeId(3));
-        let (replicas, _) = self.core.env.places(key, &modify, levels);
-        let forward = ForwardOp::new(NodeId(1), 2, asked_at, (&modify, levels, &replicas), Former::Nobody);
-        let may_fail_over = forward.may_fail_over && !is_taken_over;
-        let message = Message::Modify {
-            request,
-            key,
-            deadline,
-            asked_at,
-            former_primary,
-            may_fail_over,
-            levels,
-            modify,
-        };
+        let (request, requested_at, levels) = (FORWARDED, REQUESTED_AT, levels.into());
+        let former_primary = is_failover.then_some(NodeId(3));
+        let (replicas, _) = self.core.env.rmw_replicas(key, &rmw, levels);
+        let forward =
+            ForwardOp::new(NodeId(1), 2, requested_at, (&rmw, levels, &replicas), PreviousAttempt::None);
+        let may_fail_over = forward.may_fail_over && !is_failover;
+        let message =
+            Message::Rmw { request, key, deadline, requested_at, former_primary, may_fail_over, levels, rmw };
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
 
     /// The unanswered requests to `node`, oldest first, each with its index in `sent`.
     fn requests(&self, node: u64) -> Vec<(usize, Message<'_>)> {
-        let open = |sent: &&Sent| sent.to == NodeId(node) && !sent.is_answered;
-        let sent = self.shell.sent.iter().enumerate().filter(|(_, sent)| open(sent));
+        let is_unanswered = |sent: &&Sent| sent.to == NodeId(node) && !sent.is_answered;
+        let sent = self.shell.sent.iter().enumerate().filter(|(_, sent)| is_unanswered(sent));
         sent.map(|(at, sent)| (at, Message::decode(&sent.bytes).unwrap())).collect()
     }
 
     /// Replies to the oldest unanswered request to `node`.
-    fn answer(&mut self, node: u64, answer: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
+    fn reply(&mut self, node: u64, reply: impl FnOnce(&Message<'_>, RequestId) -> Message<'static>) {
         let requests = self.requests(node);
         let (at, message) = requests.first().expect("the node has an unanswered request");
         let at = *at;
@@ -328,19 +322,19 @@ impl Bench {
             | Message::Repair { request, .. }
             | Message::Read { request, .. }
             | Message::Digest { request, .. }
-            | Message::Modify { request, .. }
+            | Message::Rmw { request, .. }
             | Message::Scan { request, .. }
             | Message::Count { request, .. }
             | Message::ClockRead { request }
-            | Message::Channels { request, .. }
-            | Message::Change { request, .. }
+            | Message::PubSub { request, .. }
+            | Message::Cas { request, .. }
             | Message::Prepare { request, .. }
             | Message::Paxos { request, .. }
-            | Message::Settle { request, .. }
-            | Message::Horizon { request, .. } => *request,
+            | Message::CasDecision { request, .. }
+            | Message::Flush { request, .. } => *request,
             other => panic!("not a request: {other:?}"),
         };
-        let message = answer(message, request);
+        let message = reply(message, request);
         self.shell.sent[at].is_answered = true;
         self.core.receive(&mut self.shell, self.now, NodeId(node), LINK, message);
     }
@@ -348,26 +342,26 @@ impl Bench {
     /// `node` serves its oldest unanswered request from `record`.
     fn serve(&mut self, node: u64, record: &Record) {
         let record = record.clone();
-        self.answer(node, |message, request| match message {
+        self.reply(node, |message, request| match message {
             Message::Read { .. } => Message::Found { request, record },
-            Message::Digest { .. } => Message::Digested { request, digest: record.digest() },
+            Message::Digest { .. } => Message::DigestReply { request, digest: record.digest() },
             Message::Apply { .. } | Message::Repair { .. } => Message::Applied { request },
-            Message::Change { made_from, .. } if *made_from == record.digest() => {
+            Message::Cas { expected_digest, .. } if *expected_digest == record.digest() => {
                 Message::Applied { request }
             }
-            Message::Change { .. } => Message::Apart { request },
+            Message::Cas { .. } => Message::Conflict { request },
             other => panic!("unexpected request: {other:?}"),
         });
     }
 
-    fn refuse(&mut self, node: u64) {
-        self.answer(node, |_, request| Message::Failed { request, reason: Reason::Storage });
+    fn reject(&mut self, node: u64) {
+        self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
     /// Commits this node's batch.
     fn commit(&mut self, is_stored: bool) {
         let applies = std::mem::take(&mut self.shell.applies);
-        for (ticket, key, value) in std::mem::take(&mut self.shell.logging) {
+        for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
             match value {
                 Some(value) if is_stored => drop(self.shell.log.insert(key, value)),
                 None if is_stored => drop(self.shell.log.remove(&key)),
@@ -384,9 +378,10 @@ impl Bench {
             if let Some(record) = self.shell.record.as_mut().filter(|_| is_stored) {
                 *record = record.merge(&rows);
             }
-            let is_behind = rows.register().is_some_and(|string| string.version.hlc <= self.shell.changing);
-            if is_stored && is_behind {
-                self.core.applied_behind_change(&mut self.shell, self.now, ticket);
+            let is_superseded =
+                rows.register().is_some_and(|string| string.version.hlc <= self.shell.newest_rmw);
+            if is_stored && is_superseded {
+                self.core.applied_superseded(&mut self.shell, self.now, ticket);
                 continue;
             }
             self.core.applied(
@@ -416,7 +411,7 @@ impl Bench {
         outcome.clone()
     }
 
-    fn is_open(&self, tag: Tag) -> bool {
+    fn is_pending(&self, tag: Tag) -> bool {
         self.shell.finished.iter().all(|(finished, _)| *finished != tag)
     }
 
@@ -439,11 +434,11 @@ fn version(hlc: u64) -> Version {
 }
 
 fn value(hlc: u64, value: &[u8]) -> Record {
-    Record::of_register(version(hlc), None, Some(value))
+    Record::from_register(version(hlc), None, Some(value))
 }
 
 fn counter(actor: u64, hlc: u64, base: Version, sum: i64) -> Record {
-    Record::of_row(&Row {
+    Record::from_row(&Row {
         key: KeyRef::new(0, b""),
         cell: Cell::Counter { actor },
         version: version(hlc),

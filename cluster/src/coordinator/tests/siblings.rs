@@ -1,37 +1,37 @@
 //! VC.SET and VC.DEL on their primary: the records that it reads and merges, and the rows that it writes.
 
-use super::{Bench, QUORUM, WALL, unavailable, value, version};
+use super::{Harness, QUORUM, WALL, unavailable, value, version};
 use crate::coordinator::Tag;
 use crate::message::Message;
-use crate::modify::context::CausalContext;
-use crate::modify::{Crowd, Modify, ModifyError, ModifyReply, SIBLINGS_WARNED};
 use crate::outcome::Outcome;
+use crate::rmw::context::CausalContext;
+use crate::rmw::{Rmw, RmwError, RmwReply, SIBLINGS_WARN_THRESHOLD, SiblingAlert};
 
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
-use gyre_storage::{Body, Cell, KeyRef, Record, Row, Version, View};
+use gyre_storage::{Body, Cell, KeyRef, Record, Row, ValueView, Version};
 
 /// The actor of the test node's own cells.
 const ACTOR: u64 = 11;
 
-fn put(bench: &mut Bench, context: &CausalContext, value: &[u8]) -> Tag {
+fn put(harness: &mut Harness, context: &CausalContext, value: &[u8]) -> Tag {
     let mut bytes = Vec::new();
     context.encode(&mut bytes);
-    bench.modify(&Modify::SetSibling { context: &bytes, value, expiry: None }, (QUORUM, QUORUM))
+    harness.rmw(&Rmw::SetSibling { context: &bytes, value, expiry: None }, (QUORUM, QUORUM))
 }
 
 /// A write with an empty context to a key whose replicas agree.
-fn put_everywhere(bench: &mut Bench) -> Tag {
-    let tag = put(bench, &nothing(), b"value");
-    let held = bench.shell.record.clone().unwrap();
-    let asked = bench.requests(2).first().map_or(3, |_| 2);
-    bench.serve(asked, &held);
-    bench.commit(true);
-    bench.serve(2, &held);
-    bench.serve(3, &held);
+fn put_everywhere(harness: &mut Harness) -> Tag {
+    let tag = put(harness, &empty_context(), b"value");
+    let stored = harness.shell.record.clone().unwrap();
+    let peer = harness.requests(2).first().map_or(3, |_| 2);
+    harness.serve(peer, &stored);
+    harness.commit(true);
+    harness.serve(2, &stored);
+    harness.serve(3, &stored);
     tag
 }
 
-fn nothing() -> CausalContext {
+fn empty_context() -> CausalContext {
     CausalContext::default()
 }
 
@@ -41,7 +41,7 @@ fn siblings(actor: u64, hlc: u64, base: Version, value: &'static [u8]) -> Record
     set.put(Sibling::new(Dot { event: hlc, actor }, None, value));
     let mut bytes = Vec::new();
     set.encode(&mut bytes);
-    Record::of_row(&Row {
+    Record::from_row(&Row {
         key: KeyRef::new(0, b""),
         cell: Cell::Siblings { actor },
         version: version(hlc),
@@ -51,120 +51,127 @@ fn siblings(actor: u64, hlc: u64, base: Version, value: &'static [u8]) -> Record
 }
 
 fn values(record: &Record) -> Vec<&[u8]> {
-    let bytes = |view| if let View::Bytes(bytes) = view { bytes } else { b"a number" };
+    let bytes = |view| if let ValueView::Bytes(bytes) = view { bytes } else { b"a number" };
     record.siblings(WALL).into_iter().map(|sibling| bytes(sibling.value)).collect()
 }
 
-const DONE: Outcome = Outcome::Modified(ModifyReply::Done);
+const DONE: Outcome = Outcome::Modified(RmwReply::Done);
 
 #[test]
-fn a_write_joins_what_replicas_hold_and_counts_only_once_it_is_stored_here() {
-    let mut bench = Bench::new();
-    let elsewhere = siblings(99, 7, Version::ZERO, b"theirs");
-    let tag = put(&mut bench, &nothing(), b"ours");
-    let asked = bench.shell.sent[0].to.0;
-    bench.serve(asked, &elsewhere);
+fn a_write_merges_the_siblings_of_the_replicas_and_waits_for_the_local_commit() {
+    let mut harness = Harness::new();
+    let remote = siblings(99, 7, Version::ZERO, b"theirs");
+    let tag = put(&mut harness, &empty_context(), b"ours");
+    let peer = harness.shell.sent[0].to.0;
+    harness.serve(peer, &remote);
     // The digests differ, so the coordinator fetches the record and repairs this node first.
-    bench.serve(asked, &elsewhere);
-    bench.commit(true);
-    assert_eq!(bench.shell.applies.len(), 1);
-    bench.serve(2, &elsewhere);
-    bench.serve(3, &elsewhere);
-    assert!(bench.is_open(tag) && !bench.shell.locks.is_empty(), "two replicas have the row, but this node has not stored it");
-    bench.commit(true);
-    assert_eq!(bench.outcome(tag), DONE);
-    assert!(bench.shell.locks.is_empty());
-    let record = bench.shell.record.clone().unwrap();
+    harness.serve(peer, &remote);
+    harness.commit(true);
+    assert_eq!(harness.shell.applies.len(), 1);
+    harness.serve(2, &remote);
+    harness.serve(3, &remote);
+    assert!(
+        harness.is_pending(tag) && !harness.shell.locks.is_empty(),
+        "two replicas have the row, but this node has not stored it"
+    );
+    harness.commit(true);
+    assert_eq!(harness.outcome(tag), DONE);
+    assert!(harness.shell.locks.is_empty());
+    let record = harness.shell.record.clone().unwrap();
     assert_eq!(values(&record), [&b"ours"[..], b"theirs"]);
     assert_eq!(record.sibling_cells().map(|cell| cell.actor).collect::<Vec<_>>(), [ACTOR]);
 }
 
 #[test]
-fn writes_in_a_row_go_on_from_this_nodes_own_cell() {
-    let mut bench = Bench::new();
+fn consecutive_writes_build_on_the_cell_of_this_node() {
+    let mut harness = Harness::new();
     for count in 1..=5 {
-        let tag = put_everywhere(&mut bench);
-        assert_eq!(bench.outcome(tag), DONE);
-        assert_eq!(values(&bench.shell.record.clone().unwrap()).len(), count);
+        let tag = put_everywhere(&mut harness);
+        assert_eq!(harness.outcome(tag), DONE);
+        assert_eq!(values(&harness.shell.record.clone().unwrap()).len(), count);
     }
 }
 
 #[test]
-fn a_stand_in_goes_on_from_its_own_cell_though_others_answer_its_read() {
-    let mut bench = Bench::with(6, |replicas| !replicas.contains(&super::NodeId(1)));
+fn a_fallback_builds_on_its_own_cell_even_if_other_nodes_serve_its_read() {
+    let mut harness = Harness::with(6, |replicas| !replicas.contains(&super::NodeId(1)));
     // A peer believes that all replicas are down, and forwards to this node. This node sees them alive and
     // reads from them, but they lack its own cell.
     let own = siblings(ACTOR, 7, Version::ZERO, b"before");
-    bench.shell.record = Some(own);
+    harness.shell.record = Some(own);
     let mut bytes = Vec::new();
-    nothing().encode(&mut bytes);
-    let modify = Modify::SetSibling { context: &bytes, value: b"after", expiry: None };
-    bench.forward_from(6, modify, (QUORUM, QUORUM));
+    empty_context().encode(&mut bytes);
+    let rmw = Rmw::SetSibling { context: &bytes, value: b"after", expiry: None };
+    harness.forward_from(6, rmw, (QUORUM, QUORUM));
     for _ in 0..4 {
         for node in 2..=6 {
-            while !bench.requests(node).is_empty() {
-                bench.serve(node, &Record::ABSENT);
+            while !harness.requests(node).is_empty() {
+                harness.serve(node, &Record::ABSENT);
             }
         }
-        bench.commit(true);
+        harness.commit(true);
     }
-    let record = bench.shell.record.clone().unwrap();
+    let record = harness.shell.record.clone().unwrap();
     assert_eq!(values(&record), [&b"after"[..], b"before"]);
 }
 
 #[test]
 fn a_node_whose_store_has_failed_writes_no_siblings() {
-    let mut bench = Bench::new();
-    bench.shell.is_poisoned = true;
-    let tag = put(&mut bench, &nothing(), b"value");
-    assert_eq!(bench.outcome(tag), unavailable(2, 0));
-    assert!(bench.shell.locks.is_empty() && bench.shell.sent.is_empty());
+    let mut harness = Harness::new();
+    harness.shell.has_store_failed = true;
+    let tag = put(&mut harness, &empty_context(), b"value");
+    assert_eq!(harness.outcome(tag), unavailable(2, 0));
+    assert!(harness.shell.locks.is_empty() && harness.shell.sent.is_empty());
 }
 
 #[test]
-fn the_row_comes_after_everything_that_the_context_has_seen() {
-    let mut bench = Bench::new();
+fn the_row_is_newer_than_every_version_in_the_context() {
+    let mut harness = Harness::new();
     let ahead = (WALL.0 + 400) << 16;
     let seen = CausalContext::of(&value(ahead, b"set elsewhere"));
-    let held = value(5, b"older");
-    bench.shell.record = Some(held.clone());
-    put(&mut bench, &seen, b"new");
-    let asked = bench.shell.sent[0].to.0;
-    bench.serve(asked, &held);
-    let written = &bench.shell.applies[0].1;
+    let stored = value(5, b"older");
+    harness.shell.record = Some(stored.clone());
+    put(&mut harness, &seen, b"new");
+    let peer = harness.shell.sent[0].to.0;
+    harness.serve(peer, &stored);
+    let written = &harness.shell.applies[0].1;
     let cell = written.sibling_cells().next().unwrap();
     assert_eq!(cell.base, version(ahead), "the cell is based on the version in the context");
     assert!(cell.version > version(ahead));
-    bench.commit(true);
-    assert_eq!(values(&bench.shell.record.clone().unwrap()), [b"new"], "the new base supersedes the older value");
+    harness.commit(true);
+    assert_eq!(
+        values(&harness.shell.record.clone().unwrap()),
+        [b"new"],
+        "the new base supersedes the older value"
+    );
 }
 
 #[test]
-fn a_context_ahead_of_the_clock_is_refused_as_a_peer_would_be() {
-    for (ahead_ms, is_refused) in [(400, false), (600, true), (u64::MAX >> 20, true)] {
-        let mut bench = Bench::new();
+fn a_context_beyond_the_allowed_clock_drift_is_rejected() {
+    for (ahead_ms, is_rejected) in [(400, false), (600, true), (u64::MAX >> 20, true)] {
+        let mut harness = Harness::new();
         let seen = CausalContext::of(&value((WALL.0 + ahead_ms) << 16, b"set elsewhere"));
-        let tag = put(&mut bench, &seen, b"new");
-        let asked = bench.shell.sent[0].to.0;
-        bench.serve(asked, &Record::ABSENT);
-        assert_eq!(bench.requests(2).iter().any(|(_, m)| matches!(m, Message::Apply { .. })), !is_refused);
-        if !is_refused {
-            bench.commit(true);
-            bench.serve(2, &Record::ABSENT);
+        let tag = put(&mut harness, &seen, b"new");
+        let peer = harness.shell.sent[0].to.0;
+        harness.serve(peer, &Record::ABSENT);
+        assert_eq!(harness.requests(2).iter().any(|(_, m)| matches!(m, Message::Apply { .. })), !is_rejected);
+        if !is_rejected {
+            harness.commit(true);
+            harness.serve(2, &Record::ABSENT);
         }
-        let expected = if is_refused { Outcome::Refused(ModifyError::ContextAhead) } else { DONE };
-        assert_eq!(bench.outcome(tag), expected, "{ahead_ms} ms");
-        assert!(bench.shell.locks.is_empty());
+        let expected = if is_rejected { Outcome::Rejected(RmwError::ContextAhead) } else { DONE };
+        assert_eq!(harness.outcome(tag), expected, "{ahead_ms} ms");
+        assert!(harness.shell.locks.is_empty());
     }
 }
 
 #[test]
-fn many_siblings_are_told_to_the_shell_and_counted() {
-    let mut bench = Bench::new();
-    for count in 1..=SIBLINGS_WARNED {
-        put_everywhere(&mut bench);
-        assert_eq!(bench.shell.crowds.len(), usize::from(count == SIBLINGS_WARNED));
+fn many_siblings_are_reported_to_the_shell_and_counted() {
+    let mut harness = Harness::new();
+    for count in 1..=SIBLINGS_WARN_THRESHOLD {
+        put_everywhere(&mut harness);
+        assert_eq!(harness.shell.sibling_alerts.len(), usize::from(count == SIBLINGS_WARN_THRESHOLD));
     }
-    assert_eq!(bench.shell.crowds, [Crowd::Many { siblings: SIBLINGS_WARNED }]);
-    assert_eq!(bench.core.statistics().siblings_many, 1);
+    assert_eq!(harness.shell.sibling_alerts, [SiblingAlert::Many { siblings: SIBLINGS_WARN_THRESHOLD }]);
+    assert_eq!(harness.core.statistics().siblings_many, 1);
 }

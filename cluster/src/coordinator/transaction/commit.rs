@@ -35,10 +35,10 @@ use super::key_locks::KeyLocks;
 use super::prepare::{VALIDATING, Validation, validate, validate_response};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
-use crate::coordinator::kept::NO_KEY;
-use crate::coordinator::locks::{Lock, Waits};
+use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
 use crate::coordinator::replicas::Replicas;
+use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::{OpId, Shell, Tag};
 use crate::coordinator::statistics::OperationClass;
 use crate::level::{Consistency, Quorum};
@@ -64,7 +64,10 @@ impl Coordinator {
     /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`], without any effect, if a key has changed.
     /// `is_fresh` states that all keys were read at the read level. `retry_id` is the handle that the previous
     /// attempt of the same transaction returned.
-    #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the transaction's arguments")]
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the shell, time and tag precede the transaction's arguments"
+    )]
     pub fn commit(
         &mut self,
         shell: &mut dyn Shell,
@@ -73,27 +76,27 @@ impl Coordinator {
         parts: Vec<Part>,
         levels: impl Into<Levels>,
         is_fresh: bool,
-        held: Option<RequestId>,
+        retry_id: Option<RequestId>,
     ) {
         let levels = levels.into();
-        let (mut locks, rank) = held.map(|held| self.take_locks(held)).unwrap_or_default();
-        if parts.is_empty() || !locks.have(&parts) || self.overload().is_some() {
-            locks.give_back(shell);
+        let (mut locks, rank) = retry_id.map(|retry_id| self.take_locks(retry_id)).unwrap_or_default();
+        if parts.is_empty() || !locks.cover(&parts) || self.overload_error().is_some() {
+            locks.release(shell);
             locks = KeyLocks::of(parts.iter());
         }
         let commit = CommitOp::new(parts, levels, is_fresh, (locks, rank));
-        let origin = Origin::Client { tag, class: OperationClass::Modify, level: levels.write };
+        let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
         self.begin(shell, now, origin, NO_KEY, AnyOperation::Commit(Box::new(commit)));
     }
 
     /// Takes over the locks and the priority of the previous attempt `retry_id`.
-    fn take_locks(&mut self, held: RequestId) -> (KeyLocks, Version) {
-        let held = OpId::of_request(held).0;
-        match self.operations.operation(held) {
+    fn take_locks(&mut self, retry_id: RequestId) -> (KeyLocks, Version) {
+        let retry_id = OpId::of_request(retry_id).0;
+        match self.operations.operation(retry_id) {
             Some(AnyOperation::Commit(stale)) if stale.phase == Phase::Stale => {
                 let (mut locks, rank) = (std::mem::take(&mut stale.locks), stale.rank);
-                locks.keep_taken();
-                drop(self.operations.remove(held));
+                locks.retain_acquired();
+                drop(self.operations.remove(retry_id));
                 (locks, rank)
             }
             _ => (KeyLocks::default(), Version::ZERO),
@@ -163,7 +166,7 @@ pub(crate) struct CommitOp {
     members: Option<Members>,
     participants: BTreeMap<NodeId, Participant>,
     /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The record is kept until all of them have applied the rows.
-    counted: Vec<NodeId>,
+    prepared_at_proposal: Vec<NodeId>,
     /// The decision, once this node has acknowledged one.
     learned: Arc<OnceLock<Decision>>,
     /// The acknowledgments of rows that are outstanding from nodes that did not prepare them.
@@ -187,7 +190,7 @@ impl CommitOp {
             is_abstaining: false,
             members: None,
             participants: BTreeMap::new(),
-            counted: Vec::new(),
+            prepared_at_proposal: Vec::new(),
             learned: Arc::default(),
             repairs: BTreeMap::new(),
             allowed_until: MonoMicros::default(),
@@ -201,11 +204,11 @@ impl CommitOp {
         for part in &mut self.parts {
             let replicas = cx.env.replicas(part.key(), quorums);
             let quorum = replicas.quorum(read.max(write));
-            let takes_room = part.rows.is_live(cx.now.wall) || part.rows.elements().is_some();
-            let replicas = if takes_room { replicas } else { replicas.without_room(quorum) };
-            let refusal = cx.env.refusal(&replicas, quorum);
+            let needs_space = part.rows.is_live(cx.now.wall) || part.rows.elements().is_some();
+            let replicas = if needs_space { replicas } else { replicas.for_read_or_delete(quorum) };
+            let error = cx.env.admission_error(&replicas, quorum);
             if let Some(failure) =
-                refusal.or_else(|| cx.env.premature_fallback(&replicas, self.levels, cx.now.mono))
+                error.or_else(|| cx.env.premature_fallback(&replicas, self.levels, cx.now.mono))
             {
                 return Err(failure);
             }
@@ -234,17 +237,19 @@ impl CommitOp {
     /// Acquires the missing locks by wait-die: while holding locks, waits only for younger transactions, and
     /// otherwise releases its locks first.
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
-        if self.locks.take(cx, self.rank, Waits::All, Waits::Later) != Lock::Taken {
+        if self.locks.acquire(cx, self.rank, WaitPolicy::Any, WaitPolicy::LowerPriority)
+            != LockResult::Acquired
+        {
             return Action::Wait;
         }
         self.validate_from(cx, 0)
     }
 
     fn validate_from(&mut self, cx: &mut Context<'_>, first: usize) -> Action {
-        let here = cx.env.config.node;
+        let local = cx.env.config.node;
         let parts = self.parts.iter().zip(&self.targets).enumerate().skip(first);
         for (index, (part, _)) in
-            parts.filter(|(_, (_, target))| target.replicas.own_place_of(here).is_some())
+            parts.filter(|(_, (_, target))| target.replicas.owner_index_of(local).is_some())
         {
             self.phase = Phase::Validating(index);
             match validate(cx, part, self.levels.quorums) {
@@ -279,9 +284,9 @@ impl CommitOp {
     }
 
     fn retry(&mut self, cx: &mut Context<'_>, is_behind: bool) -> Action {
-        cx.env.statistics.repeated += 1;
+        cx.env.statistics.conflict_retries += 1;
         self.phase = Phase::Stale;
-        Action::Linger(Some(Outcome::Stale { held: cx.op.request(0), is_behind }))
+        Action::Background(Some(Outcome::Stale { retry_id: cx.op.request(0), is_behind }))
     }
 
     /// Whether no node can have voted for *commit*, or ever will.
@@ -325,10 +330,10 @@ impl CommitOp {
         assert!(!self.is_finished, "a transaction reports its outcome only once");
         self.is_finished = true;
         if matches!(outcome, Outcome::Failed(Failure::Timeout { .. })) {
-            cx.env.rename_pusher();
+            cx.env.rotate_writer_id();
         }
         if matches!(self.phase, Phase::Applying(_)) {
-            Action::Linger(Some(outcome))
+            Action::Background(Some(outcome))
         } else {
             Action::Finish(outcome)
         }
@@ -337,7 +342,7 @@ impl CommitOp {
 
 impl Target {
     /// The replica index of `node`, if it is a participant.
-    fn place_of(&self, node: NodeId) -> Option<usize> {
+    fn participant_index(&self, node: NodeId) -> Option<usize> {
         self.replicas.index_of(node).filter(|&index| self.participants & bit(index) != 0)
     }
 }
@@ -350,7 +355,7 @@ impl Operation for CommitOp {
         if let Err(failure) = self.route(cx) {
             return Action::fail(failure);
         }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         self.id = TransactionId(cx.env.stamp(cx.now));
         if self.rank == Version::ZERO {
             self.rank = self.id.0;
@@ -360,21 +365,25 @@ impl Operation for CommitOp {
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        let is_own = cx.is_self(response.from);
+        let is_local = cx.is_self(response.from);
         let action = match (self.phase, &response.content) {
             (Phase::Locking, Content::Locked) => {
-                self.locks.took_next();
+                self.locks.on_granted();
                 self.lock(cx)
             }
-            (Phase::Validating(index), content) if is_own && response.round == VALIDATING => {
-                match validate_response(self.parts.get(index).expect("the part being validated exists"), content)
-                {
+            (Phase::Validating(index), content) if is_local && response.round == VALIDATING => {
+                match validate_response(
+                    self.parts.get(index).expect("the part being validated exists"),
+                    content,
+                ) {
                     Validation::Unchanged => self.validate_from(cx, index + 1),
                     validation => self.invalidated(cx, validation),
                 }
             }
             (Phase::Locking | Phase::Validating(_) | Phase::Stale, _) => Action::Wait,
-            (Phase::Persisting, content) if is_own && response.round == VOTING => self.persisted(cx, content),
+            (Phase::Persisting, content) if is_local && response.round == VOTING => {
+                self.persisted(cx, content)
+            }
             _ if response.round >= REPAIRING => self.repaired(cx, &response),
             _ => {
                 self.count(cx, &response);
@@ -388,8 +397,8 @@ impl Operation for CommitOp {
     fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
         match self.phase {
             Phase::Stale => return Action::Wait,
-            Phase::Applying(since) => self.hurry(cx, since),
-            _ => self.skip_silent(cx),
+            Phase::Applying(since) => self.handle_stragglers(cx, since),
+            _ => self.skip_unresponsive(cx),
         }
         cx.poll_soon();
         let action = self.advance(cx);
@@ -398,26 +407,26 @@ impl Operation for CommitOp {
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         if self.phase == Phase::Stale || self.is_finished && cx.now.mono >= self.allowed_until {
-            return Action::Forget;
+            return Action::Remove;
         }
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         if cx.now.mono < self.allowed_until {
             return Action::Wait;
         }
-        let action = if self.may_cancel() { Action::fail(Failure::NobodyLeads) } else { self.time_out() };
+        let action = if self.may_cancel() { Action::fail(Failure::NoPrimary) } else { self.time_out() };
         self.conclude(cx, action)
     }
 
-    fn linger(&mut self, cx: &mut Context<'_>) -> Action {
+    fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
         self.advance(cx)
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
         match self.phase {
-            Phase::Applying(_) => self.wind_up(cx),
+            Phase::Applying(_) => self.finish_apply(cx),
             Phase::Persisting | Phase::Proposing(_) => cx.env.expedite(cx.now.mono, self.id),
             _ => self.cancel(cx),
         }
-        self.locks.give_back(cx.shell);
+        self.locks.release(cx.shell);
     }
 }

@@ -100,7 +100,7 @@ impl TransactionTable {
     /// The store has failed; the log is then unchanged.
     pub fn clear_log(store: &Store) -> Result<(), StorageError> {
         let (log, mut batch) = (store.transaction_log()?, store.batch());
-        log.keys().for_each(|key| batch.log(key, None));
+        log.keys().for_each(|key| batch.put_transaction_entry(key, None));
         let table = TransactionTable::load(log).unwrap_or_default();
         for entry in
             table.lock().entries.values().filter(|entry| entry.record.decision == Some(Decision::Commit))

@@ -133,7 +133,7 @@ impl Environment {
         };
         // An entry without members is the remainder of an intent, and about to be deleted.
         if entry.write.is_some() || entry.members.acceptors.is_empty() {
-            return Some(Content::Refused(Reason::Busy));
+            return Some(Content::Failed(Reason::Busy));
         }
         let (record, reply) = handle(entry);
         let (steps, failure, is_cancelled) = (Steps::default(), None, false);
@@ -153,7 +153,7 @@ impl Environment {
         let mut write = entry.write.take().expect("the entry has a write in progress");
         let has_applied = write.failure.is_none() && write.steps.applies_rows;
         if write.failure.is_none() {
-            entry.note_written(&write);
+            entry.on_written(&write);
             write.steps = if has_applied { Steps::default() } else { self.next_steps(entry, &write.record) };
             write.outstanding = self.start_steps(shell, id, entry, &write);
             if write.outstanding > 0 {
@@ -171,9 +171,9 @@ impl Environment {
             self.release(shell, state, id);
         }
         let content = match (write.failure, write.reply) {
-            (Some(reason), _) => Content::Refused(reason),
+            (Some(reason), _) => Content::Failed(reason),
             (None, Some(reply)) => Content::Voted(reply),
-            (None, None) if is_resolved => Content::Refused(Reason::Busy),
+            (None, None) if is_resolved => Content::Failed(Reason::Busy),
             (None, None) => Content::Prepared,
         };
         Some((write.requester, content))
@@ -190,9 +190,9 @@ impl Environment {
         };
         let (logs_intent, applies_rows) =
             (intent.unlogged.is_some(), record.decision == Some(Decision::Commit));
-        let is_long = intent.unlogged.as_ref().is_some_and(|bytes| bytes.len() >= self.config.large_bytes)
-            || applies_rows && intent.parts.iter().any(|part| self.is_long(part));
-        match is_long {
+        let is_large = intent.unlogged.as_ref().is_some_and(|bytes| bytes.len() >= self.config.large_bytes)
+            || applies_rows && intent.parts.iter().any(|part| self.is_large(part));
+        match is_large {
             true if logs_intent => Steps { logs_intent, ..Steps::default() },
             true if logs_record => Steps { logs_record, ..Steps::default() },
             // No other node will ask for the decision.
@@ -203,7 +203,7 @@ impl Environment {
         }
     }
 
-    pub(super) fn is_long(&self, part: &Part) -> bool {
+    pub(super) fn is_large(&self, part: &Part) -> bool {
         let name_bytes = |rows| repeated_name_bytes(part.key().key, rows);
         let elements = part.rows.elements().filter(|_| name_bytes(1) > 0);
         part.rows.bytes() + elements.map_or(0, |all| name_bytes(all.rows().count()))
@@ -244,10 +244,11 @@ impl Environment {
             });
             // The coordinator normally updates the other replicas. If it has failed, or this node is a
             // fallback, hinted handoff does.
-            let (here, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
-            if entry.timing.ballot != Ballot::ZERO || entry.timing.attempts > 0 || !replicas.contains(&here) {
-                for &replica in replicas.iter().filter(|&&replica| replica != here) {
-                    shell.hint(replica, part.key(), part.rows.newest_version());
+            let (local, replicas) = (self.config.node, self.ring.replicas(part.key().slot()));
+            if entry.timing.ballot != Ballot::ZERO || entry.timing.attempts > 0 || !replicas.contains(&local)
+            {
+                for &replica in replicas.iter().filter(|&&replica| replica != local) {
+                    shell.store_hint(replica, part.key(), part.rows.newest_version());
                 }
             }
         }
@@ -257,7 +258,7 @@ impl Environment {
     /// Drops the intent of `id`, and the entry too unless it has a record.
     fn release(&mut self, shell: &mut dyn Shell, state: &mut State, id: TransactionId) {
         if let Some(mut intent) = self.config.transactions.take_intent(state, id) {
-            intent.locks.give_back(shell);
+            intent.locks.release(shell);
         }
         let Some(entry) = state.entries.get_mut(&id) else { return };
         self.housekeeping.obsolete.extend(log::chunk_keys(id, std::mem::take(&mut entry.logged_chunks)));
@@ -297,7 +298,7 @@ impl Environment {
 
     /// Retries the deletion of a log entry that a full disk has rejected. Otherwise its intent would hold
     /// back tombstone GC.
-    pub(in crate::coordinator) fn delete_again(&mut self, now: MonoMicros, key: LogKey) {
+    pub(in crate::coordinator) fn retry_deletion(&mut self, now: MonoMicros, key: LogKey) {
         self.housekeeping.obsolete.push(key);
         self.schedule_check(now);
     }
@@ -305,7 +306,7 @@ impl Environment {
 
 impl Entry {
     /// Records that the steps of `write` have been stored.
-    fn note_written(&mut self, write: &PendingWrite) {
+    fn on_written(&mut self, write: &PendingWrite) {
         if let Some(intent) = self.intent.as_mut().filter(|_| write.steps.logs_intent) {
             intent.unlogged = None;
         }
@@ -383,7 +384,7 @@ pub(super) fn reply_message(request: RequestId, content: &Content) -> Message<'s
     match *content {
         Content::Prepared => Message::Prepared { request },
         Content::Voted(reply) => Message::Voted { request, reply },
-        Content::Refused(reason) => Message::Failed { request, reason },
+        Content::Failed(reason) => Message::Failed { request, reason },
         ref other => unreachable!("unexpected reply of a participant: {other:?}"),
     }
 }

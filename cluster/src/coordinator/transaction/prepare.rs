@@ -4,16 +4,16 @@
 //! Wait-die prevents deadlock: a transaction waits for younger lock holders, and is rejected if it conflicts
 //! with an older one.
 
-use gyre_storage::{Extent, Version};
+use gyre_storage::{Projection, Version};
 
 use super::key_locks::KeyLocks;
 use super::participant::{Requester, reply_message};
 use super::table::{Entry, HeldIntent};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::Context;
-use crate::coordinator::kept::NO_KEY;
-use crate::coordinator::locks::{Lock, Waits};
+use crate::coordinator::locks::{LockResult, WaitPolicy};
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::{LinkId, Shell, Ticket};
 use crate::level::Quorums;
 use crate::message::{Message, Reason, RequestId};
@@ -45,18 +45,19 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorums: Quorums) -> O
     {
         return Some(Validation::Failed(reason));
     }
-    if part.writes() && !cx.shell.begin_change(key, part.rows.newest_version()) {
+    if part.writes() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
     // Not `Projection::WholeIfReady`: a large collection that the row cache does not keep would fail every validation.
-    let record = cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.to(Extent::Whole))?;
+    let record =
+        cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.with_projection(Projection::Whole))?;
     Some(validate_response(part, &Content::Versions(record)))
 }
 
 pub(super) fn validate_response(part: &Part, content: &Content) -> Validation {
     match content {
         Content::Found(record) | Content::Versions(record) if part.matches(record) => Validation::Unchanged,
-        Content::Refused(reason) => Validation::Failed(*reason),
+        Content::Failed(reason) => Validation::Failed(*reason),
         _ => Validation::Changed,
     }
 }
@@ -72,7 +73,7 @@ impl Coordinator {
         bytes: &[u8],
     ) {
         let intent = Intent::decode(bytes).ok().filter(|intent| intent.id.coordinator() == coordinator);
-        let Some(intent) = intent.filter(|_| self.overload().is_none()) else {
+        let Some(intent) = intent.filter(|_| self.overload_error().is_none()) else {
             return shell.respond(link, &Message::Failed { request, reason: Reason::Overloaded });
         };
         let locks = KeyLocks::of(intent.parts.iter().filter(|part| part.is_validated));
@@ -100,8 +101,8 @@ impl Coordinator {
             return self.resume_reads(shell, now);
         }
         let is_prepare = |op: &_| matches!(self.operations.get(*op), Some(in_flight) if matches!(in_flight.operation, AnyOperation::Prepare(_)));
-        if let Some(op) = self.operations.asked_for(link, request).filter(is_prepare) {
-            self.conclude(shell, now, op, Action::Forget);
+        if let Some(op) = self.operations.find_peer_request(link, request).filter(is_prepare) {
+            self.conclude(shell, now, op, Action::Remove);
         }
     }
 }
@@ -123,10 +124,10 @@ impl PrepareOp {
         let rank = Version { hlc: self.intent.started_at, node: self.intent.id.coordinator().0 };
         // The coordinator has locked all keys at its own node. So its earlier transactions on them are decided, and about to
         // release them here: waiting for those cannot deadlock, as long as this one holds nothing else here.
-        match self.locks.take(cx, rank, Waits::LaterOrOwn, Waits::Later) {
-            Lock::Taken => self.validate_from(cx, 0),
-            Lock::Queued => Action::Wait,
-            Lock::Refused => self.reject(cx, Validation::Failed(Reason::Busy)),
+        match self.locks.acquire(cx, rank, WaitPolicy::LowerPriorityOrSameNode, WaitPolicy::LowerPriority) {
+            LockResult::Acquired => self.validate_from(cx, 0),
+            LockResult::Queued => Action::Wait,
+            LockResult::Rejected => self.reject(cx, Validation::Failed(Reason::Busy)),
         }
     }
 
@@ -147,7 +148,7 @@ impl PrepareOp {
         let (link, request, id) = (self.link, self.request, self.intent.id);
         let Some(members) = self.intent.members.take() else {
             cx.shell.respond(link, &Message::Prepared { request });
-            return Action::Forget;
+            return Action::Remove;
         };
         if members.epoch < cx.env.fence || !members.nodes.contains(&cx.env.config.node) {
             return self.reject(cx, Validation::Failed(Reason::NotReplica));
@@ -163,32 +164,32 @@ impl PrepareOp {
         if let Some(content) = cx.env.log_intent(cx.shell, id, Requester::Peer { link, request }) {
             cx.shell.respond(link, &reply_message(request, &content));
         }
-        Action::Forget
+        Action::Remove
     }
 
     fn reject(&self, cx: &mut Context<'_>, validation: Validation) -> Action {
         let request = self.request;
         let reply = match validation {
             Validation::Failed(reason) => Message::Failed { request, reason },
-            _ => Message::Apart { request },
+            _ => Message::Conflict { request },
         };
         cx.shell.respond(self.link, &reply);
-        Action::Forget
+        Action::Remove
     }
 }
 
 impl Operation for PrepareOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         self.lock(cx)
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
         match (self.validated, &response.content) {
-            (_, Content::Lost) if response.from == self.intent.id.coordinator() => self.on_deadline(cx),
+            (_, Content::PeerLost) if response.from == self.intent.id.coordinator() => self.on_deadline(cx),
             _ if !cx.is_self(response.from) => Action::Wait,
             (None, Content::Locked) => {
-                self.locks.took_next();
+                self.locks.on_granted();
                 self.lock(cx)
             }
             (Some(index), content) => {
@@ -207,6 +208,6 @@ impl Operation for PrepareOp {
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {
-        self.locks.give_back(cx.shell);
+        self.locks.release(cx.shell);
     }
 }

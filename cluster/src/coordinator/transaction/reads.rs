@@ -71,11 +71,11 @@ impl Coordinator {
             match in_doubt_at {
                 Some(at) if at > now.mono => self.env.housekeeping.blocked_reads.push(read),
                 Some(_) => {
-                    self.done(shell, now, read.ticket, Err(Reason::InDoubt));
+                    self.on_store_result(shell, now, read.ticket, Err(Reason::InDoubt));
                 }
                 None => {
                     if let Some(record) = shell.read(read.ticket, read.key.key()) {
-                        self.done(shell, now, read.ticket, Ok(Content::Found(record)));
+                        self.on_store_result(shell, now, read.ticket, Ok(Content::Found(record)));
                     }
                 }
             }

@@ -14,8 +14,8 @@ use super::participant::Requester;
 use super::table::{Entry, Timing};
 use crate::coordinator::Coordinator;
 use crate::coordinator::context::{Context, Environment};
-use crate::coordinator::kept::NO_KEY;
 use crate::coordinator::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use crate::coordinator::rmw_buf::NO_KEY;
 use crate::coordinator::shell::Shell;
 use crate::message::Message;
 use crate::node::NodeId;
@@ -33,7 +33,7 @@ const STAGGER_STEPS_MAX: usize = 6;
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
 /// How long to wait for an unreachable acceptor that is leaving the ring, or coordinator that is outside it.
-const LEAVER_TIMEOUT: Duration = Duration::from_secs(30);
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PROMISING: u8 = 1;
 const ACCEPTING: u8 = 2;
@@ -80,22 +80,22 @@ impl Environment {
     /// A coordinator outside the ring may be alive: nodes serve clients before they join. If it missed an abort, a delayed prepare
     /// would let it commit after all. So the records stay until it is too late for it to propose.
     fn may_skip(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
-        let has_timed_out = now >= entry.timing.in_doubt_at + self.config.timeout + LEAVER_TIMEOUT;
+        let has_timed_out = now >= entry.timing.in_doubt_at + self.config.timeout + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members) && (node != id.coordinator() || has_timed_out)
     }
 
     /// Whether the acceptor `node` of `entry` will never vote again. A dead node stays in the ring until the
     /// transition that removes it has ended, and that transition waits for intents, so the node must count as
     /// gone earlier.
-    fn is_gone(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
-        let stays = |slot| {
-            let (places, index) =
-                (self.ring.places(slot), self.ring.replicas(slot).iter().position(|&id| id == node));
-            places.new == 0 || index.is_some_and(|index| places.new & bit(index) != 0)
+    fn has_departed(&self, node: NodeId, entry: &Entry, now: MonoMicros) -> bool {
+        let remains_owner = |slot| {
+            let (masks, index) =
+                (self.ring.owner_masks(slot), self.ring.replicas(slot).iter().position(|&id| id == node));
+            masks.new == 0 || index.is_some_and(|index| masks.new & bit(index) != 0)
         };
-        let is_overdue = !self.is_reachable(node) && now >= entry.timing.in_doubt_at + LEAVER_TIMEOUT;
+        let is_overdue = !self.is_reachable(node) && now >= entry.timing.in_doubt_at + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members)
-            || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(stays)
+            || is_overdue && self.ring.contains(node) && !(0..SLOTS).any(remains_owner)
     }
 
     /// This node's delay before it recovers a transaction with `members`.
@@ -123,17 +123,18 @@ impl Environment {
             return None;
         }
         let (members, is_decided) = (&entry.members, entry.record.decision.is_some());
-        let gone: Vec<bool> = members.acceptors.iter().map(|&node| self.is_gone(node, entry, now)).collect();
+        let departed: Vec<bool> =
+            members.acceptors.iter().map(|&node| self.has_departed(node, entry, now)).collect();
         let voters = members
             .acceptors
             .iter()
-            .zip(&gone)
-            .filter(|&(&node, &is_gone)| is_gone || self.is_reachable(node));
+            .zip(&departed)
+            .filter(|&(&node, &has_departed)| has_departed || self.is_reachable(node));
         let has_quorum = 2 * voters.count() > members.acceptors.len();
         let skipped: Vec<NodeId> =
             members.nodes.iter().copied().filter(|&node| self.may_skip(node, (id, entry), now)).collect();
         if let Some(intent) = entry.intent.as_mut().filter(|_| now >= entry.timing.in_doubt_at) {
-            intent.locks.give_back(shell);
+            intent.locks.release(shell);
             let has_fallbacks = self.ring.members().len() > self.ring.replicas_per_slot();
             entry.timing.is_partitioned =
                 !has_quorum && !is_decided && has_fallbacks && self.is_view_settled(now);
@@ -153,7 +154,7 @@ impl Environment {
         (timing.attempts, timing.recover_at) =
             (timing.attempts.saturating_add(1), now + 2 * self.config.timeout);
         let mut proposer = Proposer::new(timing.ballot, members.acceptors.len());
-        for index in (0..gone.len()).filter(|&index| gone.get(index) == Some(&true)) {
+        for index in (0..departed.len()).filter(|&index| departed.get(index) == Some(&true)) {
             proposer.on_reply(index, Some(PaxosReply::Abstained));
         }
         let (members, sequence, ballot) = (members.clone(), entry.sequence, timing.ballot);
@@ -210,7 +211,7 @@ impl Coordinator {
             self.env.schedule_check(now.mono);
         }
         for recovery in due {
-            self.begin(shell, now, Origin::Nobody, NO_KEY, AnyOperation::Recovery(Box::new(recovery)));
+            self.begin(shell, now, Origin::Background, NO_KEY, AnyOperation::Recovery(Box::new(recovery)));
         }
     }
 }
@@ -241,7 +242,13 @@ impl RecoveryOp {
     }
 
     /// Starts `round` by sending `step` to `nodes`.
-    fn ask(&mut self, cx: &mut Context<'_>, round: u8, nodes: Vec<NodeId>, step: PaxosRequest) -> Action {
+    fn send_round(
+        &mut self,
+        cx: &mut Context<'_>,
+        round: u8,
+        nodes: Vec<NodeId>,
+        step: PaxosRequest,
+    ) -> Action {
         (self.round, self.awaited) = (round, nodes.clone());
         let request = cx.op.request(round);
         let message =
@@ -250,7 +257,7 @@ impl RecoveryOp {
             let reply = if cx.is_self(node) {
                 cx.env.vote(cx.shell, cx.now.mono, (self.id, None), step, Requester::Local(request))
             } else {
-                (!cx.send(node, &message)).then_some(Content::Lost)
+                (!cx.send(node, &message)).then_some(Content::PeerLost)
             };
             if let Some(reply) = reply {
                 self.count(cx, node, &reply);
@@ -275,7 +282,7 @@ impl RecoveryOp {
     }
 
     fn advance(&mut self, cx: &mut Context<'_>) -> Action {
-        let Some(known) = self.with_entry(cx, |entry| entry.record.decision) else { return Action::Forget };
+        let Some(known) = self.with_entry(cx, |entry| entry.record.decision) else { return Action::Remove };
         if self.round == ANNOUNCING {
             return if self.awaited.is_empty() { self.finish(cx) } else { Action::Wait };
         }
@@ -286,7 +293,7 @@ impl RecoveryOp {
         }
         match known.map_or_else(|| self.proposer.advance(), NextStep::Decided) {
             NextStep::Pending => Action::Wait,
-            NextStep::Failed => Action::Forget,
+            NextStep::Failed => Action::Remove,
             NextStep::Propose { vote, acceptors } => {
                 let promised = self
                     .members
@@ -294,13 +301,18 @@ impl RecoveryOp {
                     .iter()
                     .enumerate()
                     .filter(|(index, _)| acceptors & bit(*index) != 0);
-                self.ask(cx, ACCEPTING, promised.map(|(_, node)| *node).collect(), PaxosRequest::Accept(vote))
+                self.send_round(
+                    cx,
+                    ACCEPTING,
+                    promised.map(|(_, node)| *node).collect(),
+                    PaxosRequest::Accept(vote),
+                )
             }
             NextStep::Decided(decision) => {
                 let statistics = &mut cx.env.statistics;
                 statistics.recovered_commits += u64::from(known.is_none() && decision == Decision::Commit);
                 statistics.recovered_aborts += u64::from(known.is_none() && decision == Decision::Abort);
-                self.ask(cx, ANNOUNCING, self.members.nodes.clone(), PaxosRequest::Decide(decision))
+                self.send_round(cx, ANNOUNCING, self.members.nodes.clone(), PaxosRequest::Decide(decision))
             }
         }
     }
@@ -309,7 +321,7 @@ impl RecoveryOp {
         if !self.has_failed {
             cx.forget_transaction(self.id, self.members.nodes.iter().copied());
         }
-        Action::Forget
+        Action::Remove
     }
 }
 
@@ -328,9 +340,9 @@ impl Context<'_> {
 
 impl Operation for RecoveryOp {
     fn start(&mut self, cx: &mut Context<'_>) -> Action {
-        cx.deadline = cx.env.timers.requests.begin(cx.now.mono, cx.op);
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
         if self.with_entry(cx, |entry| entry.record.decision) == Some(None) {
-            return self.ask(
+            return self.send_round(
                 cx,
                 PROMISING,
                 self.members.acceptors.clone(),
@@ -341,14 +353,14 @@ impl Operation for RecoveryOp {
     }
 
     fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
-        if response.is_of(self.round) {
+        if response.applies_to(self.round) {
             self.count(cx, response.from, &response.content);
         }
         self.advance(cx)
     }
 
     fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
-        Action::Forget
+        Action::Remove
     }
 
     fn clean_up(&mut self, cx: &mut Context<'_>) {

@@ -18,9 +18,9 @@ fn large() -> (Topology, Vec<NodeId>) {
 }
 
 /// A node that has every member's entries, and heartbeat `counter` from each.
-fn knowing(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
+fn node_with_full_state(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> Gossip {
     let mut gossip = node(ids[index].0, 1, topology, START);
-    let values = about(1).values();
+    let values = node_state(1).values();
     for peer in gossip.members.iter_mut() {
         peer.heartbeat = Heartbeat { incarnation: 1, counter };
         if peer.id != ids[index] {
@@ -31,17 +31,15 @@ fn knowing(index: usize, ids: &[NodeId], topology: &Topology, counter: u64) -> G
 }
 
 #[test]
-fn messages_are_bounded_and_pages_cover_everyone() {
+fn messages_are_bounded_and_pages_cover_all_members() {
     let (topology, ids) = large();
-    let mut nodes = [knowing(0, &ids, &topology, 40_000), knowing(1, &ids, &topology, 40_001)];
+    let mut nodes =
+        [node_with_full_state(0, &ids, &topology, 40_000), node_with_full_state(1, &ids, &topology, 40_001)];
     let mut seen = BTreeSet::new();
     let mut pages = 0;
     while seen.len() < ids.len() {
         let syn = nodes[0].syn();
-        assert!(
-            syn.encoded_bytes() > MESSAGE_BYTES_MAX - 2 * DIGEST_BYTES_MAX,
-            "a page fills the message"
-        );
+        assert!(syn.encoded_bytes() > MESSAGE_BYTES_MAX - 2 * DIGEST_BYTES_MAX, "a page fills the message");
         let before = seen.len();
         seen.extend(syn.digests.iter().map(|digest| digest.id));
         assert!(seen.len() > before, "each page starts where the previous one ended");
@@ -55,12 +53,13 @@ fn messages_are_bounded_and_pages_cover_everyone() {
 }
 
 #[test]
-fn two_nodes_that_know_nothing_of_each_others_members_come_to_agree() {
+fn a_new_node_receives_the_state_of_all_members() {
     let (topology, ids) = large();
-    let mut nodes = vec![node(ids[0].0, 1, &topology, START), knowing(1, &ids, &topology, 7)];
+    let mut nodes = vec![node(ids[0].0, 1, &topology, START), node_with_full_state(1, &ids, &topology, 7)];
     let mut exchanges = 0;
-    let is_known =
-        |gossip: &Gossip| gossip.members.iter().all(|peer| about::About::of(&peer.entries).is_some());
+    let is_known = |gossip: &Gossip| {
+        gossip.members.iter().all(|peer| node_state::NodeState::from_entries(&peer.entries).is_some())
+    };
     while !is_known(&nodes[0]) {
         exchange(&mut nodes, 0, 1, START);
         exchanges += 1;
@@ -74,46 +73,50 @@ fn two_nodes_that_know_nothing_of_each_others_members_come_to_agree() {
 }
 
 #[test]
-fn news_does_not_wait_for_its_page() {
+fn urgent_updates_are_piggybacked_on_every_page() {
     let (topology, ids) = large();
-    let mut nodes = [knowing(0, &ids, &topology, 9), knowing(1, &ids, &topology, 9)];
+    let mut nodes =
+        [node_with_full_state(0, &ids, &topology, 9), node_with_full_state(1, &ids, &topology, 9)];
     let third = ids[2];
     let at = nodes[0].members.find(0, third).unwrap();
     let delta = Delta {
         id: third,
         incarnation: 1,
         after: 1,
-        entries: [Entry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
+        entries: [GossipEntry { kind: 5, version: 2, value: [9, 0, 0, 0].into() }].into(),
     };
-    nodes[0].learn(&delta, &mut Vec::new());
+    nodes[0].apply_delta(&delta, &mut Vec::new());
     // Use a page that does not include the third node.
-    for round in 0..=NEWS_ROUNDS {
-        nodes[0].page_at = at + 1;
+    for round in 0..=PIGGYBACK_ROUNDS {
+        nodes[0].page_start = at + 1;
         let syn = nodes[0].syn();
         assert!(syn.digests.iter().any(|digest| digest.id == third), "round {round}");
         nodes[0].tick(at_round(round), &mut Vec::new());
     }
-    nodes[0].page_at = at + 1;
+    nodes[0].page_start = at + 1;
     assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "piggybacking has ended");
-    nodes[0].learn(&Delta { after: 2, entries: load(3).into(), ..delta }, &mut Vec::new());
-    nodes[0].page_at = at + 1;
-    assert!(!nodes[0].syn().digests.iter().any(|digest| digest.id == third), "a load change is not piggybacked");
+    nodes[0].apply_delta(&Delta { after: 2, entries: load(3).into(), ..delta }, &mut Vec::new());
+    nodes[0].page_start = at + 1;
+    assert!(
+        !nodes[0].syn().digests.iter().any(|digest| digest.id == third),
+        "a load change is not piggybacked"
+    );
 }
 
 fn at_round(round: u64) -> MonoMicros {
     at(round * 1_000)
 }
 
-fn load(version: u64) -> Vec<Entry> {
-    vec![Entry { kind: 8, version, value: 5u64.to_le_bytes().into() }]
+fn load(version: u64) -> Vec<GossipEntry> {
+    vec![GossipEntry { kind: 8, version, value: 5u64.to_le_bytes().into() }]
 }
 
 #[test]
-fn news_is_bounded() {
+fn the_number_of_piggybacked_updates_is_bounded() {
     let (topology, ids) = large();
-    let mut gossip = knowing(0, &ids, &topology, 9);
-    ids.iter().for_each(|id| gossip.note_news(*id));
-    gossip.note_news(ids[ids.len() - 1]);
-    assert_eq!(gossip.news.len(), NEWS_MAX);
+    let mut gossip = node_with_full_state(0, &ids, &topology, 9);
+    ids.iter().for_each(|id| gossip.piggyback(*id));
+    gossip.piggyback(ids[ids.len() - 1]);
+    assert_eq!(gossip.piggybacked.len(), PIGGYBACK_MEMBERS_MAX);
     assert!(gossip.syn().encoded_bytes() <= MESSAGE_BYTES_MAX);
 }

@@ -4,11 +4,11 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::purge::absence::Vote;
+use crate::tombstone_gc::member_expiry::ExpiryVote;
 
-fn entry() -> impl Strategy<Value = Entry> {
+fn entry() -> impl Strategy<Value = GossipEntry> {
     let value = prop::collection::vec(any::<u8>(), 0..40);
-    (32u8..64, 1u64..20, value).prop_map(|(kind, version, value)| Entry {
+    (32u8..64, 1u64..20, value).prop_map(|(kind, version, value)| GossipEntry {
         kind,
         version,
         value: value.into(),
@@ -16,7 +16,7 @@ fn entry() -> impl Strategy<Value = Entry> {
 }
 
 /// Entries of unknown kinds, whose values are not validated.
-fn entries() -> impl Strategy<Value = Vec<Entry>> {
+fn entries() -> impl Strategy<Value = Vec<GossipEntry>> {
     prop::collection::vec(entry(), 0..8).prop_map(|mut entries| {
         entries.sort_by_key(|entry| entry.kind);
         entries.dedup_by_key(|entry| entry.kind);
@@ -38,11 +38,11 @@ fn message() -> impl Strategy<Value = GossipMessage> {
         after: 0,
         entries: entries.into(),
     });
-    let step = prop_oneof![Just(Leg::Syn), Just(Leg::Ack), Just(Leg::Ack2)];
+    let step = prop_oneof![Just(GossipStep::Syn), Just(GossipStep::Ack), Just(GossipStep::Ack2)];
     let lists = (prop::collection::vec(digest, 0..20), prop::collection::vec(delta, 0..6));
     (step, number(), any::<u64>(), lists).prop_map(|(step, epoch, digest, (digests, deltas))| GossipMessage {
         step,
-        topology: TopologyMark { epoch, digest },
+        topology: TopologyFingerprint { epoch, digest },
         digests,
         deltas,
     })
@@ -54,8 +54,8 @@ fn encoded(message: &GossipMessage) -> Vec<u8> {
     bytes
 }
 
-fn merged(lists: &[&Vec<Entry>]) -> Entries {
-    let mut all = Entries::default();
+fn merged(lists: &[&Vec<GossipEntry>]) -> GossipEntries {
+    let mut all = GossipEntries::default();
     lists.iter().for_each(|list| {
         all.merge(&list.as_slice().into());
     });
@@ -64,23 +64,23 @@ fn merged(lists: &[&Vec<Entry>]) -> Entries {
 
 proptest! {
     #[test]
-    fn every_message_survives_the_wire(message in message()) {
+    fn every_message_round_trips(message in message()) {
         let bytes = encoded(&message);
         prop_assert_eq!(bytes.len(), message.encoded_bytes());
         prop_assert_eq!(GossipMessage::decode(&bytes), Ok(message));
     }
 
     #[test]
-    fn cut_and_bent_messages_are_read_or_refused(
+    fn truncated_messages_are_rejected_and_corrupt_ones_never_panic(
         message in message(),
         cut in any::<prop::sample::Index>(),
-        bend in any::<(prop::sample::Index, u8)>(),
+        corruption in any::<(prop::sample::Index, u8)>(),
     ) {
         let mut bytes = encoded(&message);
         let cut = cut.index(bytes.len());
         prop_assert!(GossipMessage::decode(&bytes[..cut]).is_err());
-        let at = bend.0.index(bytes.len());
-        bytes[at] ^= bend.1;
+        let at = corruption.0.index(bytes.len());
+        bytes[at] ^= corruption.1;
         if let Ok(message) = GossipMessage::decode(&bytes) {
             let mut nodes = nodes(3);
             nodes[0].receive(START, id(2), &message, &mut Vec::new());
@@ -99,7 +99,7 @@ proptest! {
     fn merging_entries_is_a_union(a in entries(), b in entries(), c in entries()) {
         let left = merged(&[&a, &b, &c]);
         prop_assert_eq!(&left, &merged(&[&c, &b, &a]), "commutes");
-        let mut right = Entries::default();
+        let mut right = GossipEntries::default();
         right.merge(&merged(&[&b, &c]).newer_than(0));
         right.merge(&a.as_slice().into());
         prop_assert_eq!(&left, &right, "associates");
@@ -107,68 +107,68 @@ proptest! {
     }
 
     #[test]
-    fn what_a_node_says_of_itself_is_read_back(
+    fn node_state_round_trips_through_entries(
         host in "[a-z0-9.:-]{1,255}", rack in prop::option::of("[a-z]{1,64}"),
         numbers in any::<(u32, u64, u64)>(), oldest_hint in any::<Option<u64>>(), build in ".{0,16}",
     ) {
-        let about = About {
+        let node_state = NodeState {
             is_stopping: numbers.2 % 7 == 1,
             client_addr: Endpoint::new(host.clone(), 1),
             peer_addr: Endpoint::new(host, 2),
             rack,
             weight: numbers.0,
-            topology: TopologyMark { epoch: numbers.1, digest: numbers.2 },
+            topology: TopologyFingerprint { epoch: numbers.1, digest: numbers.2 },
             build,
             load: numbers.2,
             oldest_hint: oldest_hint.map(UnixMillis),
-            kept_for: KeptFor::of(oldest_hint.map(NodeId).into_iter()),
-            floor: oldest_hint.map(gyre_storage::Hlc),
-            away: oldest_hint.map(|at| Vote { member: NodeId(at | 1), incarnation: 3 }).into_iter().collect(),
-            store: [StoreState::Well, StoreState::Full, StoreState::Failed][(numbers.2 % 3) as usize],
+            hint_targets: HintTargetSet::new(oldest_hint.map(NodeId).into_iter()),
+            retention_floor: oldest_hint.map(gyre_storage::Hlc),
+            expiry_votes: oldest_hint.map(|at| ExpiryVote { member: NodeId(at | 1), incarnation: 3 }).into_iter().collect(),
+            store: [StoreHealth::Healthy, StoreHealth::Full, StoreHealth::Failed][(numbers.2 % 3) as usize],
             is_incomplete: numbers.2 % 5 == 1,
-            progress: Progress { epoch: numbers.1, fence: oldest_hint.map(|at| gyre_storage::Hlc(at | 1)), filled: 1, slots: numbers.0, seconds: 7, bytes: numbers.2 },
+            progress: TransitionProgress { epoch: numbers.1, fence: oldest_hint.map(|at| gyre_storage::Hlc(at | 1)), units_done: 1, units_total: numbers.0, seconds: 7, bytes: numbers.2 },
         };
-        let mut entries = Entries::default();
-        entries.publish(about.values().to_vec());
-        prop_assert_eq!(About::of(&entries), Some(about));
-        prop_assert!(entries.list().iter().all(|entry| about::check(entry).is_ok()));
-        prop_assert_eq!(About::of(&Entries::default()), None);
+        let mut entries = GossipEntries::default();
+        entries.publish(node_state.values().to_vec());
+        prop_assert_eq!(NodeState::from_entries(&entries), Some(node_state));
+        prop_assert!(entries.list().iter().all(|entry| node_state::check(entry).is_ok()));
+        prop_assert_eq!(NodeState::from_entries(&GossipEntries::default()), None);
     }
 
     #[test]
-    fn exchanges_converge_whatever_was_lost_doubled_or_overtaken(
+    fn exchanges_converge_despite_loss_duplication_and_reordering(
         history in prop::collection::vec((0usize..5, 0usize..5, any::<(bool, bool, u8)>()), 0..120),
     ) {
         let mut nodes = nodes(5);
         let shared = topology(1..=5);
         let mut incarnations = [1u64; 5];
-        let mut on_the_way: Vec<(NodeId, usize, GossipMessage)> = Vec::new();
-        for (a, b, (is_lost, is_late, what)) in history {
+        let mut in_flight: Vec<(NodeId, usize, GossipMessage)> = Vec::new();
+        for (a, b, (is_lost, is_late, action)) in history {
             nodes[a].tick(START, &mut Vec::new());
             nodes[a].members.own_mut().heartbeat.counter += 1;
-            match what % 8 {
+            match action % 8 {
                 0 => {
                     incarnations[a] += 1;
                     nodes[a] = node(a as u64 + 1, incarnations[a], &shared, START);
                 }
-                1 => nodes[a].set_about(START, About { weight: u32::from(what), ..about(a as u64 + 1) }),
-                2 => nodes[a].set_about(START, About { build: format!("0.{what}"), ..about(a as u64 + 1) }),
+                1 => nodes[a].set_node_state(START, NodeState { weight: u32::from(action), ..node_state(a as u64 + 1) }),
+                2 => nodes[a].set_node_state(START, NodeState { build: format!("0.{action}"), ..node_state(a as u64 + 1) }),
                 _ => {}
             }
             if a == b || is_lost {
                 continue;
             }
             let from = own(&nodes[a]);
-            on_the_way.push((from, b, nodes[a].syn()));
+            in_flight.push((from, b, nodes[a].syn()));
             if is_late {
                 continue;
             }
             // Deliver all in-flight messages in reverse order, some of them twice.
-            while let Some((from, to, message)) = on_the_way.pop() {
-                for _ in 0..=(what % 2) {
-                    let (answer, _) = deliver(&mut nodes[to], from, &message, START);
-                    if let Some(answer) = answer {
-                        on_the_way.push((own(&nodes[to]), usize::try_from(from.0 - 1).unwrap(), answer));
+            while let Some((from, to, message)) = in_flight.pop() {
+                for _ in 0..=(action % 2) {
+                    let (response, _) = deliver(&mut nodes[to], from, &message, START);
+                    if let Some(response) = response {
+                        in_flight.push((own(&nodes[to]), usize::try_from(from.0 - 1).unwrap(), response));
                     }
                 }
             }
@@ -182,7 +182,7 @@ proptest! {
             prop_assert_eq!(truth.heartbeat.incarnation, incarnation);
             for observer in &nodes {
                 let seen = observer.peer(truth.id, START).unwrap();
-                prop_assert_eq!(&seen.about, &truth.about);
+                prop_assert_eq!(&seen.node_state, &truth.node_state);
                 prop_assert_eq!((seen.heartbeat, seen.version), (truth.heartbeat, truth.version));
             }
         }
@@ -190,40 +190,44 @@ proptest! {
 }
 
 #[test]
-fn a_known_entry_with_a_bad_value_is_refused() {
+fn a_known_entry_with_a_malformed_value_is_rejected() {
     let bad: [(u8, &[u8]); 6] =
         [(1, &[9]), (1, &[1, 1]), (2, &[0, 0, 1, 0]), (4, &[2]), (5, &[1, 2, 3]), (9, &[1, 2])];
     for (kind, value) in bad {
-        let entry = Entry { kind, version: 1, value: value.into() };
-        assert!(about::check(&entry).is_err(), "{entry:?}");
+        let entry = GossipEntry { kind, version: 1, value: value.into() };
+        assert!(node_state::check(&entry).is_err(), "{entry:?}");
         let deltas = vec![Delta { id: id(1), incarnation: 1, after: 0, entries: [entry].into() }];
-        let message =
-            GossipMessage { step: Leg::Ack, topology: TopologyMark::default(), digests: vec![], deltas };
+        let message = GossipMessage {
+            step: GossipStep::Ack,
+            topology: TopologyFingerprint::default(),
+            digests: vec![],
+            deltas,
+        };
         assert!(GossipMessage::decode(&encoded(&message)).is_err());
     }
 }
 
 #[test]
-fn messages_out_of_bounds_are_refused() {
-    let message = |entries: Vec<Entry>, after| GossipMessage {
-        step: Leg::Ack,
-        topology: TopologyMark::default(),
+fn messages_that_exceed_a_limit_are_rejected() {
+    let message = |entries: Vec<GossipEntry>, after| GossipMessage {
+        step: GossipStep::Ack,
+        topology: TopologyFingerprint::default(),
         digests: vec![],
         deltas: vec![Delta { id: id(1), incarnation: 1, after, entries: entries.into() }],
     };
-    let entry = |kind, version, bytes| Entry { kind, version, value: vec![0; bytes].into() };
-    let is_read = |message: &GossipMessage| GossipMessage::decode(&encoded(message)).is_ok();
-    assert!(is_read(&message(vec![entry(100, 1, ENTRY_BYTES_MAX)], 0)));
-    assert!(!is_read(&message(vec![entry(100, 1, ENTRY_BYTES_MAX + 1)], 0)), "the value is too long");
-    assert!(!is_read(&message(vec![entry(100, 0, 1)], 0)), "no version");
-    assert!(!is_read(&message(vec![entry(100, 5, 1)], 5)), "not newer");
-    assert!(!is_read(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "descending");
-    assert!(!is_read(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "twice");
+    let entry = |kind, version, bytes| GossipEntry { kind, version, value: vec![0; bytes].into() };
+    let decodes = |message: &GossipMessage| GossipMessage::decode(&encoded(message)).is_ok();
+    assert!(decodes(&message(vec![entry(100, 1, ENTRY_BYTES_MAX)], 0)));
+    assert!(!decodes(&message(vec![entry(100, 1, ENTRY_BYTES_MAX + 1)], 0)), "the value is too long");
+    assert!(!decodes(&message(vec![entry(100, 0, 1)], 0)), "no version");
+    assert!(!decodes(&message(vec![entry(100, 5, 1)], 5)), "not newer");
+    assert!(!decodes(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "descending");
+    assert!(!decodes(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "twice");
     let many = |count: u8| (100..100 + count).map(|kind| entry(kind, 1, 1)).collect::<Vec<_>>();
-    assert!(is_read(&message(many(32), 0)));
-    assert!(!is_read(&message(many(33), 0)), "too many");
-    let heavy = (100..105).map(|kind| entry(kind, 1, 500)).collect();
-    assert!(!is_read(&message(heavy, 0)), "over the per-node size limit");
+    assert!(decodes(&message(many(32), 0)));
+    assert!(!decodes(&message(many(33), 0)), "too many");
+    let oversized = (100..105).map(|kind| entry(kind, 1, 500)).collect();
+    assert!(!decodes(&message(oversized, 0)), "over the per-node size limit");
     let mut bytes = encoded(&message(many(1), 0));
     bytes.push(0);
     assert!(GossipMessage::decode(&bytes).is_err(), "bytes left over");
@@ -233,9 +237,9 @@ fn messages_out_of_bounds_are_refused() {
 }
 
 #[test]
-fn a_node_keeps_no_more_of_another_than_its_share() {
-    let mut entries = Entries::default();
-    let entry = |kind| Entry { kind, version: 1, value: vec![0; ENTRY_BYTES_MAX].into() };
+fn entries_beyond_the_per_node_limit_are_not_stored() {
+    let mut entries = GossipEntries::default();
+    let entry = |kind| GossipEntry { kind, version: 1, value: vec![0; ENTRY_BYTES_MAX].into() };
     assert!(entries.merge(&(100..104).map(entry).collect()));
     let before = entries.clone();
     assert!(!entries.merge(&[entry(104)].into()));
@@ -243,7 +247,7 @@ fn a_node_keeps_no_more_of_another_than_its_share() {
 }
 
 #[test]
-fn kinds_of_a_newer_version_are_passed_on() {
+fn unknown_entry_kinds_are_relayed() {
     let mut nodes = nodes(3);
     nodes[0].members.own_mut().entries.publish(vec![(200, b"a future entry".to_vec())]);
     exchange(&mut nodes, 0, 1, START);
@@ -255,8 +259,8 @@ fn kinds_of_a_newer_version_are_passed_on() {
 #[test]
 fn the_encoding_does_not_change() {
     let message = GossipMessage {
-        step: Leg::Ack,
-        topology: TopologyMark { epoch: 300, digest: 0x0102 },
+        step: GossipStep::Ack,
+        topology: TopologyFingerprint { epoch: 300, digest: 0x0102 },
         digests: vec![
             Digest { id: id(0x1000), heartbeat: Heartbeat { incarnation: 3, counter: 130 }, version: 7 },
             Digest { id: id(0x1001), heartbeat: Heartbeat::default(), version: 0 },
@@ -265,7 +269,7 @@ fn the_encoding_does_not_change() {
             id: id(0x1003),
             incarnation: 2,
             after: 4,
-            entries: [Entry { kind: 1, version: 5, value: [1].into() }].into(),
+            entries: [GossipEntry { kind: 1, version: 5, value: [1].into() }].into(),
         }],
     };
     let expected = [

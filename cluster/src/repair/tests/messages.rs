@@ -1,12 +1,14 @@
 //! Messages round-trip through the wire format, and the decoder never panics.
 
-use crate::repair::work::{LargeKey, WantElements};
-use gyre_storage::tree::{PrefixRange, RangeSum};
-use gyre_storage::{Hlc, Kind, Outline, PREFIX_END, Place, Record, SLOTS, SlotRun, Unlike, Version};
+use crate::repair::work::{ElementsRequest, LargeKey};
+use gyre_storage::tree::{PrefixRange, RangeDigest};
+use gyre_storage::{
+    BucketDiff, BucketDigests, ElementId, ElementKind, Hlc, PREFIX_END, Record, SLOTS, SlotRun, Version,
+};
 use proptest::prelude::*;
 
-use super::super::message::{Refusal, RepairMessage};
-use super::super::work::{Answer, Entry, KeyEntry, PageEnd, Split, Want, Work};
+use super::super::message::{RepairMessage, RepairRejection};
+use super::super::work::{KeyEntry, KeyRecord, KeyRequest, PageEnd, RepairWork, Split, WorkOutput};
 use crate::wire::Malformed;
 
 fn version() -> impl Strategy<Value = Version> {
@@ -20,84 +22,91 @@ fn range() -> impl Strategy<Value = PrefixRange> {
     })
 }
 
-fn entry() -> impl Strategy<Value = Entry> {
+fn entry() -> impl Strategy<Value = KeyRecord> {
     let bytes = || prop::collection::vec(any::<u8>(), 0..40);
     let value = prop::option::of(bytes());
     (any::<u8>(), bytes(), version(), value).prop_map(|(db, key, version, value)| {
-        let record = Record::of_register(version, None, value.as_deref());
-        Entry { db, key, record }
+        let record = Record::from_register(version, None, value.as_deref());
+        KeyRecord { db, key, record }
     })
 }
 
-fn some<T: std::fmt::Debug>(item: impl Strategy<Value = T>) -> impl Strategy<Value = Vec<T>> {
+fn short_vec<T: std::fmt::Debug>(item: impl Strategy<Value = T>) -> impl Strategy<Value = Vec<T>> {
     prop::collection::vec(item, 0..6)
 }
 
-fn element() -> impl Strategy<Value = Place> {
-    any::<u128>().prop_map(|at| Place { kind: Kind::Set, at })
+fn element() -> impl Strategy<Value = ElementId> {
+    any::<u128>().prop_map(|at| ElementId { kind: ElementKind::Set, raw: at })
 }
 
-fn work() -> impl Strategy<Value = Work> {
+fn work() -> impl Strategy<Value = RepairWork> {
     let hashes = prop::collection::btree_set(any::<u64>(), 0..5);
-    let want = (range(), hashes).prop_map(|(range, hashes)| Want::whole(range, hashes.into_iter().collect()));
+    let request =
+        (range(), hashes).prop_map(|(range, hashes)| KeyRequest::new(range, hashes.into_iter().collect()));
     let large = || (range(), any::<u64>()).prop_map(|(range, hash)| LargeKey { range, hash });
-    let unlike =
-        (any::<u16>(), some(any::<u16>())).prop_map(|(buckets, differing)| Unlike { buckets, differing });
-    let elements =
-        (large(), unlike, element()).prop_map(|(key, unlike, from)| WantElements { key, unlike, from });
+    let differing_buckets = (any::<u16>(), short_vec(any::<u16>()))
+        .prop_map(|(buckets, differing)| BucketDiff { buckets, differing });
+    let elements = (large(), differing_buckets, element())
+        .prop_map(|(key, differing_buckets, from)| ElementsRequest { key, differing_buckets, from });
     prop_oneof![
-        large().prop_map(Work::Outline),
-        elements.prop_map(Work::Elements),
-        some((range(), 1u8..=16).prop_map(|(range, parts)| Split { range, parts })).prop_map(Work::Sums),
-        some(range()).prop_map(Work::Keys),
-        some(want).prop_map(Work::Fetch),
-        some(entry()).prop_map(Work::Merge),
-        some((0..SLOTS, any::<u64>().prop_map(Hlc))).prop_map(Work::Mark),
+        large().prop_map(RepairWork::BucketDigests),
+        elements.prop_map(RepairWork::Elements),
+        short_vec((range(), 1u8..=16).prop_map(|(range, parts)| Split { range, parts }))
+            .prop_map(RepairWork::Digests),
+        short_vec(range()).prop_map(RepairWork::Keys),
+        short_vec(request).prop_map(RepairWork::Fetch),
+        short_vec(entry()).prop_map(RepairWork::Merge),
+        short_vec((0..SLOTS, any::<u64>().prop_map(Hlc))).prop_map(RepairWork::Mark),
     ]
 }
 
-fn answer() -> impl Strategy<Value = Answer> {
+fn output() -> impl Strategy<Value = WorkOutput> {
     let sum = (any::<u64>(), any::<u64>())
-        .prop_map(|(sum, keys)| RangeSum { sum: if keys > 0 { sum } else { 0 }, keys });
+        .prop_map(|(sum, keys)| RangeDigest { sum: if keys > 0 { sum } else { 0 }, keys });
     let key = (any::<u64>(), any::<u64>(), version(), any::<bool>())
         .prop_map(|(hash, digest, newest, is_large)| KeyEntry { hash, digest, newest, is_large });
-    let place = || {
+    let page_end = || {
         prop::option::of((any::<u16>(), any::<u64>()).prop_map(|(index, prefix)| PageEnd { index, prefix }))
     };
     prop_oneof![
-        some(sum).prop_map(Answer::Sums),
-        (some(some(key)), place()).prop_map(|(lists, next)| Answer::Keys { lists, next }),
-        (some(entry()), place()).prop_map(|(entries, next)| Answer::Records { entries, next }),
-        some(any::<u16>()).prop_map(Answer::Merged),
-        some(any::<u64>()).prop_map(Outline).prop_map(Answer::Outline),
+        short_vec(sum).prop_map(WorkOutput::Digests),
+        (short_vec(short_vec(key)), page_end()).prop_map(|(lists, next)| WorkOutput::Keys { lists, next }),
+        (short_vec(entry()), page_end()).prop_map(|(entries, next)| WorkOutput::Records { entries, next }),
+        short_vec(any::<u16>()).prop_map(WorkOutput::Merged),
+        short_vec(any::<u64>()).prop_map(BucketDigests).prop_map(WorkOutput::BucketDigests),
         (prop::option::of(entry()), prop::option::of(element()))
-            .prop_map(|(entry, next)| Answer::Elements { entry, next }),
-        Just(Answer::Marked),
+            .prop_map(|(entry, next)| WorkOutput::Elements { entry, next }),
+        Just(WorkOutput::Marked),
     ]
 }
 
 fn runs() -> impl Strategy<Value = Vec<SlotRun>> {
-    prop::collection::btree_set(0..SLOTS, 0..20).prop_map(|borders| {
-        let borders: Vec<u16> = borders.into_iter().collect();
-        borders.chunks_exact(2).map(|pair| SlotRun { first: pair[0], last: pair[1] }).collect()
+    prop::collection::btree_set(0..SLOTS, 0..20).prop_map(|boundaries| {
+        let boundaries: Vec<u16> = boundaries.into_iter().collect();
+        boundaries.chunks_exact(2).map(|pair| SlotRun { first: pair[0], last: pair[1] }).collect()
     })
 }
 
 fn message() -> impl Strategy<Value = RepairMessage> {
-    let refusal = prop_oneof![Just(Refusal::NotReplica), Just(Refusal::Overloaded), Just(Refusal::Storage)];
-    let (id, session, clock) = (any::<u64>(), any::<u64>(), any::<u64>().prop_map(Hlc));
+    let rejection = prop_oneof![
+        Just(RepairRejection::NotReplica),
+        Just(RepairRejection::Overloaded),
+        Just(RepairRejection::Storage)
+    ];
+    let (id, process_id, clock) = (any::<u64>(), any::<u64>(), any::<u64>().prop_map(Hlc));
     prop_oneof![
         (id, work()).prop_map(|(id, work)| RepairMessage::Request { id, work }),
-        (any::<u64>(), session, clock, answer())
-            .prop_map(|(id, session, clock, answer)| RepairMessage::Answer { id, session, clock, answer }),
-        (any::<u64>(), refusal).prop_map(|(id, reason)| RepairMessage::Refused { id, reason }),
-        (any::<u64>(), any::<u64>(), runs()).prop_map(|(session, clock, runs)| RepairMessage::Verified {
-            session,
+        (any::<u64>(), process_id, clock, output()).prop_map(|(id, process_id, clock, output)| {
+            RepairMessage::Response { id, process_id, clock, output }
+        }),
+        (any::<u64>(), rejection).prop_map(|(id, reason)| RepairMessage::Rejected { id, reason }),
+        (any::<u64>(), any::<u64>(), runs()).prop_map(|(process_id, clock, runs)| RepairMessage::Verified {
+            process_id,
             clock: Hlc(clock),
             runs
         }),
-        runs().prop_map(|runs| RepairMessage::Wanted { runs }),
-        runs().prop_map(|runs| RepairMessage::Compare { runs }),
+        runs().prop_map(|runs| RepairMessage::RequestSession { runs }),
+        runs().prop_map(|runs| RepairMessage::RepairSlots { runs }),
     ]
 }
 
@@ -109,20 +118,20 @@ fn encoded(message: &RepairMessage) -> Vec<u8> {
 
 proptest! {
     #[test]
-    fn every_message_survives_the_wire(message in message()) {
+    fn every_message_round_trips(message in message()) {
         prop_assert_eq!(RepairMessage::decode(&encoded(&message)), Ok(message));
     }
 
     #[test]
-    fn cut_and_bent_messages_never_panic(
+    fn truncated_and_corrupt_messages_never_panic(
         message in message(),
         cut in any::<prop::sample::Index>(),
-        bend in any::<(prop::sample::Index, u8)>(),
+        corruption in any::<(prop::sample::Index, u8)>(),
     ) {
         let mut bytes = encoded(&message);
         prop_assert_eq!(RepairMessage::decode(&bytes[..cut.index(bytes.len())]), Err(Malformed));
-        let at = bend.0.index(bytes.len());
-        bytes[at] ^= bend.1;
+        let at = corruption.0.index(bytes.len());
+        bytes[at] ^= corruption.1;
         let _ = RepairMessage::decode(&bytes);
     }
 
@@ -136,18 +145,18 @@ proptest! {
 }
 
 #[test]
-fn more_than_a_step_may_have_is_refused() {
+fn requests_that_exceed_the_step_limits_are_rejected() {
     let whole = PrefixRange { from: 0, end: PREFIX_END };
-    let refused = [
-        Work::Sums(vec![Split { range: whole, parts: 17 }]),
-        Work::Sums(vec![Split { range: whole, parts: 0 }]),
-        Work::Sums(vec![Split { range: whole, parts: 1 }; 129]),
-        Work::Keys(vec![whole; 129]),
-        Work::Fetch(vec![Want::whole(whole, (0..257).collect())]),
-        Work::Fetch(vec![Want::whole(whole, vec![2, 1])]),
-        Work::Merge(vec![Entry { db: 0, key: Vec::new(), record: Record::ABSENT }; 257]),
+    let oversized = [
+        RepairWork::Digests(vec![Split { range: whole, parts: 17 }]),
+        RepairWork::Digests(vec![Split { range: whole, parts: 0 }]),
+        RepairWork::Digests(vec![Split { range: whole, parts: 1 }; 129]),
+        RepairWork::Keys(vec![whole; 129]),
+        RepairWork::Fetch(vec![KeyRequest::new(whole, (0..257).collect())]),
+        RepairWork::Fetch(vec![KeyRequest::new(whole, vec![2, 1])]),
+        RepairWork::Merge(vec![KeyRecord { db: 0, key: Vec::new(), record: Record::ABSENT }; 257]),
     ];
-    for work in refused {
+    for work in oversized {
         let bytes = encoded(&RepairMessage::Request { id: 1, work });
         assert_eq!(RepairMessage::decode(&bytes), Err(Malformed));
     }
@@ -156,6 +165,6 @@ fn more_than_a_step_may_have_is_refused() {
 #[test]
 fn the_encoding_of_a_request_does_not_change() {
     let split = Split { range: PrefixRange { from: 256, end: 384 }, parts: 3 };
-    let bytes = encoded(&RepairMessage::Request { id: 200, work: Work::Sums(vec![split]) });
+    let bytes = encoded(&RepairMessage::Request { id: 200, work: RepairWork::Digests(vec![split]) });
     assert_eq!(bytes, [1, 200, 1, 1, 1, 0, 128, 2, 128, 1, 3]);
 }

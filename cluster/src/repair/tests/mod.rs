@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
-use gyre_storage::{Body, Cell, Hlc, KeyRef, Kind, Row, SLOTS, SlotSet, Version};
+use gyre_storage::{Body, Cell, ElementKind, Hlc, KeyRef, Row, SLOTS, SlotSet, Version};
 
-use super::{PairState, Trouble};
+use super::{PairState, RepairError};
 use crate::node::NodeId;
-use world::{Node, World, ring, scattered, version};
+use world::{Node, World, ring, scramble, version};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A two-node cluster in which both nodes have the same `keys` keys.
-fn two_equal(keys: usize) -> World {
+fn two_equal_nodes(keys: usize) -> World {
     let mut world = World::new(2, 2);
     for n in 0..keys {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
@@ -27,12 +27,12 @@ fn two_equal(keys: usize) -> World {
 }
 
 /// The node of the pair that is not the initiator.
-fn passive(world: &World) -> u64 {
-    let drives = |id: NodeId| world.nodes[&id].core.status(world.now).pairs[0].drives;
-    if drives(NodeId(1)) { 2 } else { 1 }
+fn responder(world: &World) -> u64 {
+    let is_initiator = |id: NodeId| world.nodes[&id].core.status(world.now).pairs[0].is_initiator;
+    if is_initiator(NodeId(1)) { 2 } else { 1 }
 }
 
-fn all(world: &mut World) {
+fn repair_all(world: &mut World) {
     let nodes: Vec<u64> = world.nodes.keys().map(|id| id.0).collect();
     for id in nodes {
         assert!(world.node(id).core.request(&SlotSet::all()) > 0);
@@ -40,22 +40,25 @@ fn all(world: &mut World) {
 }
 
 #[test]
-fn equal_nodes_find_that_out_in_a_few_messages_and_send_no_row() {
-    let mut world = two_equal(20_000);
+fn equal_replicas_exchange_few_messages_and_no_rows() {
+    let mut world = two_equal_nodes(20_000);
     world.run(Duration::from_secs(30));
     let ended: Vec<_> = world.nodes.values().flat_map(|node| &node.ended).collect();
     assert_eq!(ended.len(), 1, "only one node initiates: {ended:?}");
-    assert_eq!((world.rows_sent(), world.moved().keys_listed), (0, 0));
+    assert_eq!((world.rows_sent(), world.stats().keys_listed), (0, 0));
     assert!(world.bytes < 1_000 && world.messages < 40, "{} bytes, {} messages", world.bytes, world.messages);
     let clocks: Vec<Hlc> =
         [1, 2].iter().flat_map(|&id| [0, SLOTS - 1].map(|slot| world.verified(id, slot))).collect();
-    assert!(clocks.iter().all(|&clock| clock.millis() >= 1_005_000), "both nodes persisted the verified time: {clocks:?}");
+    assert!(
+        clocks.iter().all(|&clock| clock.millis() >= 1_005_000),
+        "both nodes persisted the verified time: {clocks:?}"
+    );
 }
 
 #[test]
-fn rows_that_differ_are_sent_and_hardly_any_other() {
+fn nearly_all_rows_sent_are_rows_that_differ() {
     for differ in [1usize, 20, 2_000] {
-        let mut world = two_equal(20_000);
+        let mut world = two_equal_nodes(20_000);
         for n in 0..differ {
             let (node, key) = (1 + n as u64 % 2, format!("key-{}", n * 7 % 20_000));
             match n % 3 {
@@ -68,7 +71,7 @@ fn rows_that_differ_are_sent_and_hardly_any_other() {
         world.settle(MINUTE * 5);
         world.assert_equal();
         let rows = world.rows_sent();
-        println!("{differ} of 20,000 differ: {rows} rows, {} bytes, {:?}", world.bytes, world.moved());
+        println!("{differ} of 20,000 differ: {rows} rows, {} bytes, {:?}", world.bytes, world.stats());
         assert!(rows as f64 <= differ as f64 * 1.1 + 4.0, "{rows} rows for {differ} that differ");
         let per_row = world.bytes / differ as u64;
         assert!(per_row < 2_500, "{per_row} bytes per differing row");
@@ -76,7 +79,7 @@ fn rows_that_differ_are_sent_and_hardly_any_other() {
 }
 
 #[test]
-fn a_node_that_has_nothing_gets_everything_in_steps_of_bounded_size() {
+fn an_empty_node_receives_all_rows_in_bounded_steps() {
     let mut world = World::new(2, 2);
     for n in 0..5_000 {
         world.put(&[1], &format!("key-{n}"), &[7; 32], version(1_000, 1));
@@ -85,19 +88,19 @@ fn a_node_that_has_nothing_gets_everything_in_steps_of_bounded_size() {
     world.settle(MINUTE);
     world.assert_equal();
     assert_eq!(world.rows_sent(), 5_000);
-    let compared = world.moved().ranges_compared;
+    let compared = world.stats().ranges_compared;
     assert!(compared < 64, "ranges that one side lacks are not split: {compared}");
 }
 
 /// Counts the rows sent to a node that lacks `keys` keys held by two peers, one of which becomes reachable
 /// `delay` after the other.
-fn rows_for_what_a_node_lacks(keys: u64, delay: Duration) -> u64 {
+fn rows_sent_to_empty_node(keys: u64, delay: Duration) -> u64 {
     let mut world = World::new(3, 3);
     for n in 0..keys {
         world.put(&[1, 2], &format!("key-{n}"), &[7; 32], version(1_000, 1));
     }
     world.down = vec![NodeId(2)];
-    all(&mut world);
+    repair_all(&mut world);
     world.run(delay);
     world.down.clear();
     world.settle(MINUTE);
@@ -106,11 +109,11 @@ fn rows_for_what_a_node_lacks(keys: u64, delay: Duration) -> u64 {
 }
 
 #[test]
-fn what_a_node_lacks_it_gets_from_one_of_the_others() {
+fn missing_rows_are_rarely_received_from_two_peers() {
     let keys = 30_000;
     // The sessions start together, or one nearly catches up with the other. The whole transfer takes 0.3 s.
     let rows = [0, 60, 130, 170, 220, 260].map(Duration::from_millis).map(|delay| {
-        let rows = rows_for_what_a_node_lacks(keys, delay);
+        let rows = rows_sent_to_empty_node(keys, delay);
         assert!(rows <= keys * 6 / 5, "{rows} rows for {keys} missing keys, delay {delay:?}");
         rows
     });
@@ -119,7 +122,7 @@ fn what_a_node_lacks_it_gets_from_one_of_the_others() {
 }
 
 #[test]
-fn of_a_large_collection_only_what_differs_is_sent() {
+fn only_the_differing_buckets_of_a_large_collection_are_sent() {
     let mut world = World::new(2, 2);
     for node in [1, 2] {
         world.node(node).put_members("set", 0..100_000, true, version(1_000, 1));
@@ -130,36 +133,39 @@ fn of_a_large_collection_only_what_differs_is_sent() {
     world.run(Duration::from_secs(15));
     world.settle(MINUTE);
     world.assert_equal();
-    assert_eq!(world.node(1).read("set").elements().map(|set| set.len(Kind::Set)), Some(99_999));
+    assert_eq!(world.node(1).read("set").elements().map(|set| set.len(ElementKind::Set)), Some(99_999));
     println!("{} rows, {} bytes", world.rows_sent(), world.bytes);
     assert!(world.bytes < 60_000, "{} bytes of 4,000,000", world.bytes);
 }
 
 #[test]
-fn a_large_collection_that_one_side_has_little_of_is_sent_as_a_whole() {
+fn a_large_collection_that_one_side_mostly_lacks_is_sent_in_full() {
     let mut world = World::new(2, 2);
     world.node(1).put_members("set", 0..5_000, true, version(1_000, 1));
     world.node(2).put_members("set", 9_000..9_001, true, version(1_001, 2));
     world.run(Duration::from_secs(15));
     world.settle(MINUTE);
     world.assert_equal();
-    assert_eq!(world.node(2).read("set").elements().map(|set| set.len(Kind::Set)), Some(5_001));
+    assert_eq!(world.node(2).read("set").elements().map(|set| set.len(ElementKind::Set)), Some(5_001));
 }
 
 #[test]
-fn a_collection_of_several_pages_goes_once_to_whichever_side_lacks_it() {
+fn a_multipage_collection_is_sent_once_in_either_direction() {
     for (holder, other) in [(1, 2), (2, 1)] {
         let mut world = World::new(2, 2);
         world.node(holder).put_members("set", 0..90_000, true, version(1_000, 1));
         world.run(Duration::from_secs(15));
         world.settle(MINUTE);
-        assert_eq!(world.node(other).read("set").elements().map(|set| set.len(Kind::Set)), Some(90_000));
+        assert_eq!(
+            world.node(other).read("set").elements().map(|set| set.len(ElementKind::Set)),
+            Some(90_000)
+        );
         assert_eq!(world.rows_sent(), 90_000);
     }
 }
 
 #[test]
-fn keys_without_end_at_one_place_and_values_without_measure_go_through() {
+fn many_keys_in_one_slot_and_large_values_are_repaired() {
     let mut world = World::new(2, 2);
     for n in 0..1_500 {
         world.put(
@@ -176,7 +182,7 @@ fn keys_without_end_at_one_place_and_values_without_measure_go_through() {
 }
 
 #[test]
-fn cells_of_a_counter_go_both_ways() {
+fn counter_cells_are_sent_in_both_directions() {
     let mut world = World::new(2, 2);
     world.put(&[1, 2], "n", b"10", version(1, 1));
     world.node(1).add("n", 71, version(1, 1), 5, version(2, 1));
@@ -196,7 +202,7 @@ fn cells_of_a_counter_go_both_ways() {
 }
 
 #[test]
-fn all_replicas_of_larger_clusters_become_equal() {
+fn all_replicas_converge_in_a_larger_cluster() {
     let mut world = World::new(5, 3);
     for n in 0..1_000u64 {
         let key = format!("key-{n}");
@@ -211,14 +217,14 @@ fn all_replicas_of_larger_clusters_become_equal() {
     world.run(Duration::from_secs(20));
     world.settle(MINUTE * 10);
     // A row received from one peer reaches the next peer in the following session.
-    all(&mut world);
+    repair_all(&mut world);
     world.settle(MINUTE * 10);
     world.assert_equal();
 }
 
 #[test]
-fn a_range_that_is_written_all_the_time_does_not_keep_an_exchange_from_ending() {
-    let mut world = two_equal(2_000);
+fn a_session_completes_under_continuous_writes() {
+    let mut world = two_equal_nodes(2_000);
     let mut n = 0u64;
     world.before_work = Some(Box::new(move |nodes: &BTreeMap<NodeId, Node>, id| {
         for _ in 0..20 {
@@ -229,9 +235,9 @@ fn a_range_that_is_written_all_the_time_does_not_keep_an_exchange_from_ending() 
     world.run(Duration::from_secs(15));
     world.settle(MINUTE * 10);
     let ended: Vec<_> = world.nodes.values().flat_map(|node| node.ended.clone()).collect();
-    assert!(ended.iter().any(|(_, _, trouble)| trouble.is_none()), "{ended:?}");
+    assert!(ended.iter().any(|(_, _, error)| error.is_none()), "{ended:?}");
     world.before_work = None;
-    all(&mut world);
+    repair_all(&mut world);
     world.settle(MINUTE * 10);
     world.assert_equal();
 }
@@ -239,8 +245,8 @@ fn a_range_that_is_written_all_the_time_does_not_keep_an_exchange_from_ending() 
 /// Once a slot is verified, both sides hold every row from before the session, regardless of concurrent
 /// writes.
 #[test]
-fn a_verified_time_promises_what_it_says() {
-    let mut world = two_equal(500);
+fn both_replicas_hold_all_rows_from_before_the_verified_time() {
+    let mut world = two_equal_nodes(500);
     for n in 0..200 {
         world.node(1 + n % 2).put(&format!("key-{n}"), b"old", version(2_000, 1));
     }
@@ -262,14 +268,14 @@ fn a_verified_time_promises_what_it_says() {
 }
 
 #[test]
-fn the_rate_bounds_what_goes_through() {
+fn the_rate_limit_bounds_the_records_transferred() {
     let mut world = World::new(2, 2);
     for n in 0..3_000 {
         world.put(&[1], &format!("key-{n}"), b"v", version(1_000, 1));
     }
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE, 200));
-    all(&mut world);
+    repair_all(&mut world);
     world.run(Duration::from_secs(5));
     let sent = (0..3_000).filter(|n| !world.node(2).read(&format!("key-{n}")).is_absent()).count();
     assert!((300..=1_300).contains(&sent), "five seconds at 200 records/s, plus one step: {sent}");
@@ -278,14 +284,14 @@ fn the_rate_bounds_what_goes_through() {
 }
 
 #[test]
-fn a_peer_that_goes_away_costs_a_portion_and_no_more() {
+fn an_interrupted_session_repeats_at_most_one_portion() {
     let mut world = World::new(2, 2);
     for n in 0..4_000 {
         world.put(&[1], &format!("key-{n}"), b"v", version(1_000, 1));
     }
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, MINUTE * 10, 1_000));
-    all(&mut world);
+    repair_all(&mut world);
     world.run(Duration::from_millis(2_500));
     let progress = |world: &World| {
         world.nodes.values().flat_map(|node| node.core.status(world.now).pairs).find_map(|pair| {
@@ -299,9 +305,9 @@ fn a_peer_that_goes_away_costs_a_portion_and_no_more() {
     assert!(done > 0 && total == usize::from(SLOTS), "{done} of {total}");
     world.down = vec![NodeId(2)];
     world.run(Duration::from_secs(30));
-    assert!(!world.nodes.values().any(|node| node.ended.iter().any(|(.., trouble)| trouble.is_none())));
+    assert!(!world.nodes.values().any(|node| node.ended.iter().any(|(.., error)| error.is_none())));
     let lost = world.nodes.values().find_map(|node| node.ended.first().copied()).unwrap();
-    assert_eq!(lost.2, Some(Trouble::PeerLost));
+    assert_eq!(lost.2, Some(RepairError::PeerLost));
     world.down.clear();
     world.run(Duration::from_secs(1));
     let (_, rest) = progress(&world).expect("the session resumes");
@@ -312,66 +318,66 @@ fn a_peer_that_goes_away_costs_a_portion_and_no_more() {
 }
 
 #[test]
-fn a_restart_goes_on_with_what_was_not_compared_lately() {
-    let mut world = two_equal(100);
+fn recently_verified_slots_are_skipped_after_a_restart() {
+    let mut world = two_equal_nodes(100);
     world.run(Duration::from_secs(40));
-    let compared = world.moved().ranges_compared;
+    let compared = world.stats().ranges_compared;
     assert!(compared > 0);
     [1, 2].into_iter().for_each(|id| world.restart(id));
     world.run(Duration::from_secs(60));
-    assert_eq!(world.moved().ranges_compared, compared, "the verified times survive a restart");
+    assert_eq!(world.stats().ranges_compared, compared, "the verified times survive a restart");
     world.run(MINUTE * 10);
-    assert!(world.moved().ranges_compared > compared, "the next periodic session runs");
+    assert!(world.stats().ranges_compared > compared, "the next periodic session runs");
 }
 
 #[test]
 fn times_count_as_verified_only_once_they_are_saved() {
-    let mut world = two_equal(10);
+    let mut world = two_equal_nodes(10);
     [1, 2].into_iter().for_each(|id| world.node(id).break_saving());
     world.run(Duration::from_secs(40));
-    assert!(world.moved().ranges_compared > 0);
+    assert!(world.stats().ranges_compared > 0);
     assert_eq!([1, 2].map(|id| world.verified(id, 0)), [Hlc::ZERO; 2]);
 }
 
 #[test]
-fn a_peer_that_has_restarted_is_not_told_what_its_process_before_held() {
-    let mut world = two_equal(3_000);
-    all(&mut world);
+fn a_peer_restart_aborts_the_session() {
+    let mut world = two_equal_nodes(3_000);
+    repair_all(&mut world);
     world.run(Duration::from_millis(4));
     // The broken links go unnoticed; only the process id reveals the restart.
-    let passive = passive(&world);
-    world.restart(passive);
+    let responder = responder(&world);
+    world.restart(responder);
     world.run(Duration::from_secs(1));
     let lost = world
         .nodes
         .values()
         .flat_map(|node| &node.ended)
-        .any(|(.., trouble)| *trouble == Some(Trouble::PeerLost));
+        .any(|(.., error)| *error == Some(RepairError::PeerLost));
     assert!(lost);
-    all(&mut world);
+    repair_all(&mut world);
     world.settle(MINUTE);
     world.assert_equal();
 }
 
 #[test]
-fn lost_messages_delay_and_harm_nothing() {
+fn replicas_converge_despite_message_loss() {
     let mut world = World::new(3, 3);
-    world.loses = |number| scattered(number) % 29 == 3;
+    world.should_drop = |number| scramble(number) % 29 == 3;
     for n in 0..300u64 {
         world.put(&[1 + n % 3], &format!("key-{n}"), b"v", version(1_000 + n, 1));
     }
-    all(&mut world);
+    repair_all(&mut world);
     world.settle(MINUTE * 60);
-    world.loses = |_| false;
+    world.should_drop = |_| false;
     for _ in 0..2 {
-        all(&mut world);
+        repair_all(&mut world);
         world.settle(MINUTE * 10);
     }
     world.assert_equal();
 }
 
 #[test]
-fn marked_slots_are_compared_soon_and_their_marks_go() {
+fn marked_slots_are_repaired_promptly_and_their_marks_cleared() {
     let mut world = World::new(3, 3);
     world.run(MINUTE);
     let ended = |world: &World| world.nodes.values().map(|node| node.ended.len()).sum::<usize>();
@@ -410,10 +416,10 @@ fn marks_wait_until_all_replicas_are_up() {
 }
 
 #[test]
-fn rows_that_are_nowhere_else_come_to_their_replicas_and_are_then_forgotten() {
+fn orphaned_rows_are_handed_off_to_their_replicas_and_then_deleted() {
     let mut world = World::new(6, 3);
     world.run(MINUTE);
-    let (mut kept, mut counted) = (Vec::new(), 0);
+    let (mut orphaned, mut with_counters) = (Vec::new(), 0);
     for n in 0..400 {
         let key = format!("key-{n}");
         if world.replicas(&key).contains(&1) {
@@ -423,19 +429,19 @@ fn rows_that_are_nowhere_else_come_to_their_replicas_and_are_then_forgotten() {
         if n % 10 == 0 {
             // Node 1's own actor.
             world.node(1).add(&key, 1_000, version(1_060_000, 1), 1, version(1_060_001, 1));
-            counted += 1;
+            with_counters += 1;
         }
         world.node(1).drop_hint(&key, version(1_060_000, 1));
-        kept.push(key);
+        orphaned.push(key);
     }
-    assert!(kept.len() > 100 && counted > 5);
+    assert!(orphaned.len() > 100 && with_counters > 5);
     world.run(MINUTE);
-    for key in &kept {
+    for key in &orphaned {
         for replica in world.replicas(key) {
             assert!(!world.node(replica).read(key).is_absent(), "{key} on {replica}");
         }
     }
-    assert_eq!(world.node(1).forgotten, kept.len() - counted);
+    assert_eq!(world.node(1).deleted_records, orphaned.len() - with_counters);
     assert!((1..=6).all(|id| world.node(id).store.marked_slots().unwrap().is_empty()));
     world.assert_equal();
 }
@@ -460,32 +466,33 @@ fn a_fallback_keeps_its_own_sibling_cell_after_handing_it_over() {
 }
 
 #[test]
-fn rows_of_others_do_not_wait_for_a_replica_that_is_to_come_back_empty() {
+fn orphan_handoff_does_not_wait_for_an_expired_member() {
     let mut world = World::new(6, 3);
     world.run(MINUTE);
     let names = (0..400).map(|n| format!("key-{n}"));
-    let of_two = |key: &String| !world.replicas(key).contains(&1) && world.replicas(key).contains(&2);
-    let kept: Vec<String> = names.filter(of_two).collect();
-    assert!(kept.len() > 50);
-    for key in &kept {
+    let is_replicated_by_node_two =
+        |key: &String| !world.replicas(key).contains(&1) && world.replicas(key).contains(&2);
+    let orphaned: Vec<String> = names.filter(is_replicated_by_node_two).collect();
+    assert!(orphaned.len() > 50);
+    for key in &orphaned {
         world.node(1).put(key, b"v", version(1_060_000, 1));
         world.node(1).drop_hint(key, version(1_060_000, 1));
     }
     world.down.push(NodeId(2));
     world.run(10 * MINUTE);
     assert!(!world.node(1).store.marked_slots().unwrap().is_empty(), "the marks stay while node 2 is down");
-    world.node(1).core.set_lapsed([NodeId(2)].into());
+    world.node(1).core.set_expired_members([NodeId(2)].into());
     world.run(2 * MINUTE);
     assert!(world.node(1).store.marked_slots().unwrap().is_empty());
-    assert_eq!(world.node(1).forgotten, kept.len());
-    for key in &kept {
+    assert_eq!(world.node(1).deleted_records, orphaned.len());
+    for key in &orphaned {
         let others = world.replicas(key).into_iter().filter(|&replica| replica != 2);
         assert!(others.into_iter().all(|replica| !world.node(replica).read(key).is_absent()), "{key}");
     }
 }
 
 #[test]
-fn a_node_that_is_no_replica_is_shown_nothing_and_a_changed_ring_ends_exchanges() {
+fn a_non_replica_is_rejected_and_a_ring_change_aborts_sessions() {
     let mut world = World::new(4, 2);
     for n in 0..2_000 {
         let key = format!("key-{n}");
@@ -494,28 +501,28 @@ fn a_node_that_is_no_replica_is_shown_nothing_and_a_changed_ring_ends_exchanges(
     }
     // One node's ring makes it a replica of every slot.
     let grown = ring(4, 4);
-    world.use_ring(1, &grown);
-    all(&mut world);
+    world.set_ring(1, &grown);
+    repair_all(&mut world);
     world.run(MINUTE);
-    let refused = world
+    let is_rejected = world
         .node(1)
         .ended
         .iter()
-        .any(|(.., trouble)| *trouble == Some(Trouble::Refused(super::Refusal::NotReplica)));
-    assert!(refused, "{:?}", world.node(1).ended);
-    let held = (0..2_000).filter(|n| !world.node(1).read(&format!("key-{n}")).is_absent()).count();
+        .any(|(.., error)| *error == Some(RepairError::Rejected(super::RepairRejection::NotReplica)));
+    assert!(is_rejected, "{:?}", world.node(1).ended);
+    let stored = (0..2_000).filter(|n| !world.node(1).read(&format!("key-{n}")).is_absent()).count();
     let own = (0..2_000).filter(|n| world.replicas(&format!("key-{n}")).contains(&1)).count();
-    assert!(held <= own, "{held}");
-    let usual = Arc::clone(&world.ring);
-    world.use_ring(1, &usual);
-    all(&mut world);
+    assert!(stored <= own, "{stored}");
+    let original = Arc::clone(&world.ring);
+    world.set_ring(1, &original);
+    repair_all(&mut world);
     world.settle(MINUTE * 10);
     world.assert_equal();
 }
 
 #[test]
-fn without_an_interval_only_what_is_asked_for_is_compared() {
-    let mut world = two_equal(100);
+fn without_an_interval_only_requested_slots_are_repaired() {
+    let mut world = two_equal_nodes(100);
     let now = world.now;
     [1, 2].into_iter().for_each(|id| world.node(id).core.set_limits(now, Duration::ZERO, 1_000));
     world.run(MINUTE * 60);
@@ -523,10 +530,10 @@ fn without_an_interval_only_what_is_asked_for_is_compared() {
     let mut one = SlotSet::default();
     one.insert(77);
     // The responder asks the initiator to start the session.
-    let passive = passive(&world);
-    assert_eq!(world.node(passive).core.request(&one), 1);
+    let responder = responder(&world);
+    assert_eq!(world.node(responder).core.request(&one), 1);
     world.settle(MINUTE);
     world.run(Duration::from_secs(20));
-    assert!(world.verified(passive, 77) > Hlc::ZERO);
-    assert_eq!(world.verified(passive, 78), Hlc::ZERO);
+    assert!(world.verified(responder, 77) > Hlc::ZERO);
+    assert_eq!(world.verified(responder, 78), Hlc::ZERO);
 }

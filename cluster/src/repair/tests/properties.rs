@@ -6,17 +6,12 @@ use std::time::Duration;
 use gyre_storage::{KeyRef, Record, SlotSet};
 use proptest::prelude::*;
 
-use super::world::{World, scattered, version};
+use super::world::{World, scramble, version};
 use crate::node::NodeId;
 
 /// Message loss patterns, by message number.
-const LOSSES: [fn(u64) -> bool; 5] = [
-    |_| false,
-    |n| scattered(n) % 53 == 2,
-    |n| scattered(n) % 91 == 1,
-    |n| n < 4,
-    |n| scattered(n) % 67 == 5,
-];
+const LOSSES: [fn(u64) -> bool; 5] =
+    [|_| false, |n| scramble(n) % 53 == 2, |n| scramble(n) % 91 == 1, |n| n < 4, |n| scramble(n) % 67 == 5];
 
 /// A write: the nodes (bits 0 and 1), the key, the operation (0 delete, 1 set, 2 and up increment), and the
 /// timestamp.
@@ -39,7 +34,7 @@ fn write(world: &mut World, (nodes, key, kind, clock): Write) {
     }
 }
 
-fn compare(world: &mut World) {
+fn request_repair(world: &mut World) {
     for id in [1, 2] {
         assert_eq!(world.node(id).core.request(&SlotSet::all()), 1);
     }
@@ -55,7 +50,7 @@ proptest! {
         losses in 0..LOSSES.len(),
     ) {
         let mut world = World::new(2, 2);
-        world.loses = LOSSES[losses];
+        world.should_drop = LOSSES[losses];
         writes.iter().for_each(|&one| write(&mut world, one));
         let keys: Vec<String> = (0..60u8).map(|key| format!("{{{}}}{key}", key % 3)).collect();
         world.run(Duration::from_secs(12));
@@ -65,10 +60,10 @@ proptest! {
         };
         let unions: Vec<Record> =
             keys.iter().map(|key| read(&world, 1, key).merge(&read(&world, 2, key))).collect();
-        compare(&mut world);
+        request_repair(&mut world);
         world.settle(Duration::from_secs(36_000));
-        world.loses = |_| false;
-        compare(&mut world);
+        world.should_drop = |_| false;
+        request_repair(&mut world);
         world.settle(Duration::from_secs(36_000));
         world.assert_equal();
         for (key, union) in keys.iter().zip(&unions) {

@@ -5,18 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gyre_storage::tree::PrefixRange;
-use gyre_storage::{Body, Cell, Hlc, KeyRef, Kind, Patch, Place, Record, Row, SLOTS, Slot, Store, Version};
+use gyre_storage::{
+    Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, Record, Row, SLOTS, Slot, Store, Version,
+};
 
 use crate::clock::HybridClock;
 use crate::node::NodeId;
-use crate::repair::{Effect, Moved, Repair, RepairConfig, Trouble, Verified, Work, WorkId};
+use crate::repair::{
+    Repair, RepairConfig, RepairEffect, RepairError, RepairWork, TransferStats, VerifiedTimes, WorkId,
+};
 use crate::ring::{Ring, RingMember};
 use crate::time::{MonoMicros, UnixMillis};
 
 /// Message latency, in microseconds.
-const LATENCY: u64 = 500;
+const LATENCY_US: u64 = 500;
 /// Duration of a step, in microseconds.
-const STEP: u64 = 200;
+const STEP_US: u64 = 200;
 /// The wall clock when the monotonic clock is 0.
 const WALL_MS: u64 = 1_000_000;
 
@@ -25,15 +29,15 @@ pub(super) struct Node {
     pub(super) core: Repair,
     pub(super) clock: HybridClock,
     /// Ended sessions that this node initiated.
-    pub(super) ended: Vec<(NodeId, Moved, Option<Trouble>)>,
-    pub(super) forgotten: usize,
+    pub(super) ended: Vec<(NodeId, TransferStats, Option<RepairError>)>,
+    pub(super) deleted_records: usize,
     pub(super) saved: Option<Vec<u8>>,
     is_saving_broken: bool,
 }
 
 enum Event {
     Message { from: NodeId, to: NodeId, bytes: Vec<u8> },
-    Work { node: NodeId, ticket: WorkId, work: Work },
+    Work { node: NodeId, work_id: WorkId, work: RepairWork },
 }
 
 type BeforeWork = Box<dyn FnMut(&BTreeMap<NodeId, Node>, NodeId)>;
@@ -50,7 +54,7 @@ pub(super) struct World {
     /// Nodes that are partitioned from the rest.
     pub(super) down: Vec<NodeId>,
     /// Selects the messages to drop, by message number.
-    pub(super) loses: fn(u64) -> bool,
+    pub(super) should_drop: fn(u64) -> bool,
     /// Called before each step of work.
     pub(super) before_work: Option<BeforeWork>,
 }
@@ -69,7 +73,7 @@ pub(super) fn version(clock: u64, node: u64) -> Version {
 }
 
 /// Scrambles message numbers, so that losses hit every kind of step.
-pub(super) fn scattered(number: u64) -> u64 {
+pub(super) fn scramble(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
 }
 
@@ -78,7 +82,7 @@ impl World {
         let ring = ring(nodes, factor);
         let node = |id: u64| {
             let id = NodeId(id);
-            let core = Repair::new(config(id), Arc::clone(&ring), Verified::default(), MonoMicros(0));
+            let core = Repair::new(config(id), Arc::clone(&ring), VerifiedTimes::default(), MonoMicros(0));
             (id, Node::new(core))
         };
         let nodes: BTreeMap<NodeId, Node> = (1..=nodes).map(node).collect();
@@ -91,7 +95,7 @@ impl World {
             bytes: 0,
             messages: 0,
             down: Vec::new(),
-            loses: |_| false,
+            should_drop: |_| false,
             before_work: None,
         }
     }
@@ -120,13 +124,14 @@ impl World {
     pub(super) fn restart(&mut self, id: u64) {
         let (ring, now) = (Arc::clone(&self.ring), self.now);
         let node = self.node(id);
-        let verified = node.saved.as_ref().map(|bytes| Verified::decode(bytes).unwrap()).unwrap_or_default();
-        let config = RepairConfig { session: id * 100 + now.0, ..config(NodeId(id)) };
+        let verified =
+            node.saved.as_ref().map(|bytes| VerifiedTimes::decode(bytes).unwrap()).unwrap_or_default();
+        let config = RepairConfig { process_id: id * 100 + now.0, ..config(NodeId(id)) };
         node.core = Repair::new(config, ring, verified, now);
         self.events.retain(|_, event| !matches!(event, Event::Work { node, .. } if node.0 == id));
     }
 
-    pub(super) fn use_ring(&mut self, id: u64, ring: &Arc<Ring>) {
+    pub(super) fn set_ring(&mut self, id: u64, ring: &Arc<Ring>) {
         let now = self.now;
         let mut effects = Vec::new();
         self.node(id).core.set_ring(now, Arc::clone(ring), &mut effects);
@@ -149,17 +154,21 @@ impl World {
                 && entry.key().0 <= self.now.0
             {
                 let event = entry.remove();
-                self.happen(event);
+                self.handle_event(event);
             }
         }
     }
 
     /// Runs until no session is running or requested. Panics if that takes longer than `timeout`.
-    pub(super) fn settle(&mut self, most: Duration) {
-        let end = self.now + most;
+    pub(super) fn settle(&mut self, timeout: Duration) {
+        let end = self.now + timeout;
         self.run(Duration::from_millis(100));
         while self.is_busy() {
-            assert!(self.now < end, "anti-entropy did not finish: {:?}", self.nodes[&NodeId(1)].core.status(self.now));
+            assert!(
+                self.now < end,
+                "anti-entropy did not finish: {:?}",
+                self.nodes[&NodeId(1)].core.status(self.now)
+            );
             self.run(Duration::from_millis(100));
         }
     }
@@ -192,7 +201,7 @@ impl World {
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         let (now, wall) = (self.now, self.wall());
         let mut effects = Vec::new();
         match event {
@@ -207,79 +216,81 @@ impl World {
                 node.core.receive(now, clock, from, &bytes, &mut effects).unwrap();
                 self.perform(to, effects);
             }
-            Event::Work { node: id, ticket, work } => {
+            Event::Work { node: id, work_id, work } => {
                 if let Some(before) = &mut self.before_work {
                     before(&self.nodes, id);
                 }
                 let node = self.nodes.get_mut(&id).unwrap();
-                let answer = work.run(&node.store).ok();
+                let output = work.run(&node.store).ok();
                 let clock = node.clock.stamp(wall);
-                node.core.worked(now, clock, ticket, answer, &mut effects);
+                node.core.on_work_done(now, clock, work_id, output, &mut effects);
                 self.perform(id, effects);
             }
         }
     }
 
-    fn later(&mut self, delay: u64, event: Event) {
+    fn schedule(&mut self, delay: u64, event: Event) {
         self.count += 1;
         self.events.insert((self.now.0 + delay, self.count), event);
     }
 
-    fn perform(&mut self, id: NodeId, effects: Vec<Effect>) {
+    fn perform(&mut self, id: NodeId, effects: Vec<RepairEffect>) {
         let (now, wall) = (self.now, self.wall());
         for effect in effects {
             match effect {
-                Effect::Send { to, bytes } => {
+                RepairEffect::Send { to, bytes } => {
                     self.bytes += bytes.len() as u64;
                     self.messages += 1;
-                    if !(self.loses)(self.messages) {
-                        self.later(LATENCY, Event::Message { from: id, to, bytes });
+                    if !(self.should_drop)(self.messages) {
+                        self.schedule(LATENCY_US, Event::Message { from: id, to, bytes });
                     }
                 }
-                Effect::Work { ticket, work } => self.later(STEP, Event::Work { node: id, ticket, work }),
-                Effect::ReadMarks => {
+                RepairEffect::Work { work_id, work } => {
+                    self.schedule(STEP_US, Event::Work { node: id, work_id, work });
+                }
+                RepairEffect::ReadMarks => {
                     let node = self.nodes.get_mut(&id).unwrap();
                     let marks = node.store.marked_slots().ok();
                     let mut effects = Vec::new();
                     let clock = node.clock.stamp(wall);
-                    node.core.marked(now, clock, marks, &mut effects);
+                    node.core.on_marks_read(now, clock, marks, &mut effects);
                     self.perform(id, effects);
                 }
-                Effect::ClearMarks(marks) => self.nodes[&id].store.clear_marks(&marks).unwrap(),
-                Effect::Forget(entries) => {
+                RepairEffect::ClearMarks(marks) => self.nodes[&id].store.clear_marks(&marks).unwrap(),
+                RepairEffect::DeleteRecords(entries) => {
                     let node = self.nodes.get_mut(&id).unwrap();
                     for entry in entries {
-                        let gone = node.store.forget(entry.key(), &entry.record).unwrap();
-                        node.forgotten += usize::from(gone);
+                        let is_deleted = node.store.delete_fallback_rows(entry.key(), &entry.record).unwrap();
+                        node.deleted_records += usize::from(is_deleted);
                     }
                 }
-                Effect::Save(bytes) => {
+                RepairEffect::Save(bytes) => {
                     let node = self.nodes.get_mut(&id).unwrap();
                     let is_saved = !node.is_saving_broken;
                     node.saved = is_saved.then_some(bytes).or(node.saved.take());
-                    node.core.saved(is_saved);
+                    node.core.on_saved(is_saved);
                 }
-                Effect::Ended { peer, moved, trouble } => {
-                    self.nodes.get_mut(&id).unwrap().ended.push((peer, moved, trouble));
+                RepairEffect::SessionEnded { peer, stats, error } => {
+                    self.nodes.get_mut(&id).unwrap().ended.push((peer, stats, error));
                 }
             }
         }
     }
 
     /// The total transfer statistics of all ended sessions.
-    pub(super) fn moved(&self) -> Moved {
-        let mut total = Moved::default();
-        for (_, moved, _) in self.nodes.values().flat_map(|node| &node.ended) {
-            total.rows_pulled += moved.rows_pulled;
-            total.rows_pushed += moved.rows_pushed;
-            total.keys_listed += moved.keys_listed;
-            total.ranges_compared += moved.ranges_compared;
+    pub(super) fn stats(&self) -> TransferStats {
+        let mut total = TransferStats::default();
+        for (_, stats, _) in self.nodes.values().flat_map(|node| &node.ended) {
+            total.rows_pulled += stats.rows_pulled;
+            total.rows_pushed += stats.rows_pushed;
+            total.keys_listed += stats.keys_listed;
+            total.ranges_compared += stats.ranges_compared;
         }
         total
     }
 
     pub(super) fn rows_sent(&self) -> u64 {
-        self.moved().rows_pulled + self.moved().rows_pushed
+        self.stats().rows_pulled + self.stats().rows_pushed
     }
 
     /// Asserts that the replicas of every slot have the same rows.
@@ -292,7 +303,7 @@ impl World {
                 // Ignore the newest version: it may belong to a superseded cell that only one side has.
                 let states: Vec<_> =
                     states.iter().map(|state| (state.hash, state.digest, state.is_live)).collect();
-                (store.tree_sums(&[range]).unwrap(), states)
+                (store.range_digests(&[range]).unwrap(), states)
             });
             let first = states.next().unwrap();
             assert!(states.all(|other| other == first), "slot {slot}");
@@ -302,7 +313,7 @@ impl World {
     /// The persisted time as of which `node` is in sync with all other replicas of `slot`.
     pub(super) fn verified(&self, node: u64, slot: Slot) -> Hlc {
         let core = &self.nodes[&NodeId(node)].core;
-        core.verified().slot(&self.ring, NodeId(node), slot).unwrap().before()
+        core.verified().slot(&self.ring, NodeId(node), slot).unwrap().min_time()
     }
 }
 
@@ -313,7 +324,7 @@ impl Node {
             core,
             clock: HybridClock::default(),
             ended: Vec::new(),
-            forgotten: 0,
+            deleted_records: 0,
             saved: None,
             is_saving_broken: false,
         }
@@ -349,13 +360,13 @@ impl Node {
         &self,
         key: &str,
         members: std::ops::Range<u64>,
-        are_there: bool,
+        is_added: bool,
         version: Version,
     ) {
         let mut patch = Patch::default();
         for member in members.map(u64::to_be_bytes) {
-            let place = Place::named(Kind::Set, &member);
-            if are_there { patch.put(place, &member, b"") } else { patch.delete(place) }
+            let place = ElementId::named(ElementKind::Set, &member);
+            if is_added { patch.put(place, &member, b"") } else { patch.delete(place) }
         }
         let key = KeyRef::new(0, key.as_bytes());
         let body = patch.into_bytes();

@@ -3,12 +3,12 @@
 use gyre_protocol::{Args, integer};
 
 use crate::client::commands::CommandError;
-use crate::client::commands::words::{is, one_of, refusal, shown};
+use crate::client::commands::args::{is, parse_switch, printable, text_error};
 use crate::client::registry::ClientEntry;
 
 /// The kinds of client Redis knows. Connections here are normal ones, or subscribers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ClientKind {
     /// Sends commands.
     Normal,
     /// Receives a replication stream.
@@ -19,47 +19,47 @@ pub enum Kind {
     Pubsub,
 }
 
-impl Kind {
+impl ClientKind {
     /// What `entry` is.
-    fn of(entry: &ClientEntry) -> Kind {
-        if entry.settings.lock().is_subscriber() { Kind::Pubsub } else { Kind::Normal }
+    fn of(entry: &ClientEntry) -> ClientKind {
+        if entry.settings.lock().is_subscriber() { ClientKind::Pubsub } else { ClientKind::Normal }
     }
 
     /// The kind that `name` names.
-    pub fn parse(name: &[u8]) -> Result<Kind, CommandError> {
+    pub fn parse(name: &[u8]) -> Result<ClientKind, CommandError> {
         match () {
-            () if is(name, "normal") => Ok(Kind::Normal),
-            () if is(name, "replica") || is(name, "slave") => Ok(Kind::Replica),
-            () if is(name, "master") => Ok(Kind::Master),
-            () if is(name, "pubsub") => Ok(Kind::Pubsub),
-            () => Err(refusal(format!("ERR Unknown client type '{}'", shown(name)))),
+            () if is(name, "normal") => Ok(ClientKind::Normal),
+            () if is(name, "replica") || is(name, "slave") => Ok(ClientKind::Replica),
+            () if is(name, "master") => Ok(ClientKind::Master),
+            () if is(name, "pubsub") => Ok(ClientKind::Pubsub),
+            () => Err(text_error(format!("ERR Unknown client type '{}'", printable(name)))),
         }
     }
 }
 
 /// What `CLIENT LIST` was asked for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Listed {
+pub enum ListFilter {
     /// Every connection.
     All,
     /// Those of one kind.
-    Kind(Kind),
+    ClientKind(ClientKind),
     /// Those of these ids.
     Ids(Vec<i64>),
 }
 
-impl Listed {
+impl ListFilter {
     /// The arguments behind `CLIENT LIST`.
-    pub fn parse(args: Args<'_>) -> Result<Listed, CommandError> {
+    pub fn parse(args: Args<'_>) -> Result<ListFilter, CommandError> {
         match (args.len(), args.arg(2)) {
-            (2, _) => Ok(Listed::All),
-            (4, option) if is(option, "TYPE") => Ok(Listed::Kind(Kind::parse(args.arg(3))?)),
+            (2, _) => Ok(ListFilter::All),
+            (4, option) if is(option, "TYPE") => Ok(ListFilter::ClientKind(ClientKind::parse(args.arg(3))?)),
             (4.., option) if is(option, "ID") => {
                 let ids = args
                     .from(3)
                     .iter()
                     .map(|id| integer(id).ok_or(CommandError::text("ERR Invalid client ID")));
-                Ok(Listed::Ids(ids.collect::<Result<_, _>>()?))
+                Ok(ListFilter::Ids(ids.collect::<Result<_, _>>()?))
             }
             _ => Err(CommandError::SYNTAX),
         }
@@ -68,30 +68,30 @@ impl Listed {
     /// Whether `entry` is asked for.
     pub fn includes(&self, entry: &ClientEntry) -> bool {
         match self {
-            Listed::All => true,
-            Listed::Kind(kind) => *kind == Kind::of(entry),
-            Listed::Ids(ids) => i64::try_from(entry.id).is_ok_and(|id| ids.contains(&id)),
+            ListFilter::All => true,
+            ListFilter::ClientKind(kind) => *kind == ClientKind::of(entry),
+            ListFilter::Ids(ids) => i64::try_from(entry.id).is_ok_and(|id| ids.contains(&id)),
         }
     }
 }
 
 /// What `CLIENT KILL` was asked to end: the connections that meet every condition given.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Filter {
+pub struct KillFilter {
     /// `CLIENT KILL ip:port`, which answers differently.
     pub is_old_form: bool,
     id: Option<i64>,
-    kind: Option<Kind>,
+    kind: Option<ClientKind>,
     pub user: Option<Vec<u8>>,
     address: Option<Vec<u8>>,
     local_address: Option<Vec<u8>>,
     skip_me: bool,
 }
 
-impl Filter {
+impl KillFilter {
     /// The arguments behind `CLIENT KILL`.
-    pub fn parse(args: Args<'_>) -> Result<Filter, CommandError> {
-        let mut filter = Filter {
+    pub fn parse(args: Args<'_>) -> Result<KillFilter, CommandError> {
+        let mut filter = KillFilter {
             is_old_form: false,
             id: None,
             kind: None,
@@ -102,7 +102,7 @@ impl Filter {
         };
         if args.len() == 3 {
             let address = Some(args.arg(2).to_vec());
-            return Ok(Filter { is_old_form: true, skip_me: false, address, ..filter });
+            return Ok(KillFilter { is_old_form: true, skip_me: false, address, ..filter });
         }
         let mut options = args.from(2).into_iter();
         while let Some(option) = options.next() {
@@ -117,24 +117,24 @@ impl Filter {
                 let id = integer(value).filter(|id| *id > 0);
                 self.id = Some(id.ok_or(CommandError::text("ERR client-id should be greater than 0"))?);
             }
-            () if is(option, "TYPE") => self.kind = Some(Kind::parse(value)?),
+            () if is(option, "TYPE") => self.kind = Some(ClientKind::parse(value)?),
             () if is(option, "ADDR") => self.address = Some(value.to_vec()),
             () if is(option, "LADDR") => self.local_address = Some(value.to_vec()),
             () if is(option, "USER") => self.user = Some(value.to_vec()),
-            () if is(option, "SKIPME") => self.skip_me = one_of(value, "yes", "no")?,
+            () if is(option, "SKIPME") => self.skip_me = parse_switch(value, "yes", "no")?,
             () => return Err(CommandError::SYNTAX),
         }
         Ok(())
     }
 
-    /// Whether `entry` is to be ended by the connection of id `own`.
-    pub fn includes(&self, entry: &ClientEntry, own: u64) -> bool {
+    /// Whether `entry` is to be ended by the connection of id `own_id`.
+    pub fn includes(&self, entry: &ClientEntry, own_id: u64) -> bool {
         let is = |wanted: &Option<Vec<u8>>, address: std::net::SocketAddr| {
             wanted.as_ref().is_none_or(|wanted| address.to_string().as_bytes() == wanted.as_slice())
         };
-        !(self.skip_me && entry.id == own)
+        !(self.skip_me && entry.id == own_id)
             && self.id.is_none_or(|id| u64::try_from(id) == Ok(entry.id))
-            && self.kind.is_none_or(|kind| kind == Kind::of(entry))
+            && self.kind.is_none_or(|kind| kind == ClientKind::of(entry))
             && self.user.as_ref().is_none_or(|user| *user == entry.settings.lock().user.name)
             && is(&self.address, entry.address)
             && is(&self.local_address, entry.local_address)
@@ -147,11 +147,11 @@ mod tests {
 
     use super::*;
 
-    fn refused(line: &str) -> String {
+    fn parse_error(line: &str) -> String {
         let args: OwnedArgs = line.split_whitespace().collect();
         let error = match line.contains("LIST") {
-            true => Listed::parse(args.args()).unwrap_err(),
-            false => Filter::parse(args.args()).unwrap_err(),
+            true => ListFilter::parse(args.args()).unwrap_err(),
+            false => KillFilter::parse(args.args()).unwrap_err(),
         };
         match error {
             CommandError::Text(text) => text.into_owned(),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options_are_refused_in_the_words_of_redis() {
+    fn invalid_options_are_rejected_with_redis_error_messages() {
         for (line, text) in [
             ("CLIENT LIST TYPE foo", "ERR Unknown client type 'foo'"),
             ("CLIENT LIST ID a", "ERR Invalid client ID"),
@@ -173,21 +173,24 @@ mod tests {
             ("CLIENT KILL SKIPME maybe", "ERR syntax error"),
             ("CLIENT KILL ID 1 ADDR", "ERR syntax error"),
         ] {
-            assert_eq!(refused(line), text, "{line}");
+            assert_eq!(parse_error(line), text, "{line}");
         }
     }
 
     #[test]
     fn a_kind_has_its_old_and_its_new_name() {
-        assert_eq!(Kind::parse(b"Normal"), Ok(Kind::Normal));
-        assert_eq!((Kind::parse(b"slave"), Kind::parse(b"REPLICA")), (Ok(Kind::Replica), Ok(Kind::Replica)));
+        assert_eq!(ClientKind::parse(b"Normal"), Ok(ClientKind::Normal));
+        assert_eq!(
+            (ClientKind::parse(b"slave"), ClientKind::parse(b"REPLICA")),
+            (Ok(ClientKind::Replica), Ok(ClientKind::Replica))
+        );
     }
 
     #[test]
-    fn list_understands_its_forms() {
-        let parse = |line: &str| Listed::parse(line.split_whitespace().collect::<OwnedArgs>().args());
-        assert_eq!(parse("CLIENT LIST"), Ok(Listed::All));
-        assert_eq!(parse("CLIENT LIST type pubsub"), Ok(Listed::Kind(Kind::Pubsub)));
-        assert_eq!(parse("CLIENT LIST id 1 2 3"), Ok(Listed::Ids(vec![1, 2, 3])));
+    fn list_parses_all_its_forms() {
+        let parse = |line: &str| ListFilter::parse(line.split_whitespace().collect::<OwnedArgs>().args());
+        assert_eq!(parse("CLIENT LIST"), Ok(ListFilter::All));
+        assert_eq!(parse("CLIENT LIST type pubsub"), Ok(ListFilter::ClientKind(ClientKind::Pubsub)));
+        assert_eq!(parse("CLIENT LIST id 1 2 3"), Ok(ListFilter::Ids(vec![1, 2, 3])));
     }
 }

@@ -2,12 +2,12 @@
 
 use std::io::Write;
 
-use gyre_cluster::channels::ByKind;
+use gyre_cluster::pubsub::ByKind;
 use gyre_cluster::time::MonoMicros;
 use gyre_protocol::Resp;
 
 use crate::client::commands::client::tracking;
-use crate::client::registry::{Buffers, ClientEntry};
+use crate::client::registry::{BufferSizes, ClientEntry};
 use crate::client::settings::SessionSettings;
 
 /// The line of `entry`, whose last command is `command`.
@@ -35,7 +35,7 @@ pub fn write(
     let redirection = tracking::redirection(settings);
     let ByKind { channels, patterns, shards } = settings.subscriptions;
     let multi = settings.multi.map_or("-1".into(), |multi| multi.count.to_string());
-    let Buffers { input_bytes, input_free_bytes, output_bytes, unsent_bytes, total_bytes } =
+    let BufferSizes { input_bytes, input_free_bytes, output_bytes, unsent_bytes, total_bytes } =
         *entry.buffers.lock();
     let queued = settings.multi.map_or(0, |multi| multi.bytes);
     let events = if unsent_bytes > 0 { "rw" } else { "r" };
@@ -69,8 +69,13 @@ fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
         (settings.no_evict, 'e'),
         (settings.no_touch, 'T'),
         (settings.tracking.is_some(), 't'),
-        (settings.tracking.as_ref().is_some_and(|one| !one.prefixes.is_empty()), 'B'),
-        (settings.tracking.as_ref().is_some_and(|one| one.redirect.is_some_and(|to| to.is_broken)), 'R'),
+        (settings.tracking.as_ref().is_some_and(|client_tracking| !client_tracking.prefixes.is_empty()), 'B'),
+        (
+            settings.tracking.as_ref().is_some_and(|client_tracking| {
+                client_tracking.redirect.is_some_and(|target| target.is_broken)
+            }),
+            'R',
+        ),
     ];
     let set: String = letters.iter().filter(|(is_set, _)| *is_set).map(|(_, letter)| letter).collect();
     if set.is_empty() { "N".into() } else { set }
@@ -90,7 +95,7 @@ mod tests {
         own.no_touch = true;
         own.subscriptions = ByKind { channels: 1, patterns: 2, shards: 3 };
         let entry = connect(&clients, own.clone(), 5000);
-        entry.note_active(MonoMicros(4_500_000));
+        entry.mark_active(MonoMicros(4_500_000));
         let mut line = Vec::new();
         write(&mut line, &entry, &own, "client|list", MonoMicros(6_000_000));
         assert_eq!(

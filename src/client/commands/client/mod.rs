@@ -9,17 +9,17 @@ use std::sync::atomic::Ordering;
 use gyre_protocol::{Args, Reply, integer};
 
 use crate::client::acl::Users;
-use crate::client::commands::Immediate;
-use crate::client::commands::connection::BAD_CLIENT_NAME;
-use crate::client::commands::words::{
-    check_client_name_length, is, is_printable_word, number, one_of, refusal, shown,
+use crate::client::commands::ImmediateContext;
+use crate::client::commands::args::{
+    check_client_name_length, is, is_printable_word, number, parse_switch, printable, text_error,
 };
-use crate::client::commands::{Answer, CommandError};
-use crate::client::registry::{ClientEntry, ClientRegistry, Unblocked};
+use crate::client::commands::connection::BAD_CLIENT_NAME;
+use crate::client::commands::{CommandError, CommandResult};
+use crate::client::registry::{ClientEntry, ClientRegistry, UnblockReason};
 use crate::client::settings::{ReplyMode, SessionSettings};
 use crate::client::table;
 
-use filter::Filter;
+use filter::KillFilter;
 
 /// `CLIENT ID`.
 pub fn id(settings: &SessionSettings) -> Reply {
@@ -32,7 +32,7 @@ pub fn getname(settings: &SessionSettings) -> Reply {
 }
 
 /// `CLIENT SETNAME name`; an empty one unsets it.
-pub fn setname(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
+pub fn setname(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     if !is_printable_word(args.arg(2)) {
         return Err(BAD_CLIENT_NAME);
     }
@@ -42,16 +42,16 @@ pub fn setname(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
 }
 
 /// `CLIENT SETINFO LIB-NAME|LIB-VER value`.
-pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
+pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let (attribute, value) = (args.arg(2), args.arg(3));
     let target = match () {
         () if is(attribute, "lib-name") => &mut settings.library_name,
         () if is(attribute, "lib-ver") => &mut settings.library_version,
-        () => return Err(refusal(format!("ERR Unrecognized option '{}'", shown(attribute)))),
+        () => return Err(text_error(format!("ERR Unrecognized option '{}'", printable(attribute)))),
     };
     if !is_printable_word(value) {
-        let attribute = shown(attribute);
-        return Err(refusal(format!(
+        let attribute = printable(attribute);
+        return Err(text_error(format!(
             "ERR {attribute} cannot contain spaces, newlines or special characters."
         )));
     }
@@ -61,22 +61,22 @@ pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
 }
 
 /// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`: whether that client was waiting.
-pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> Answer {
-    let how = match args.get(3) {
-        None => Unblocked::Timeout,
-        Some(how) if is(how, "timeout") => Unblocked::Timeout,
-        Some(how) if is(how, "error") => Unblocked::Error,
+pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> CommandResult {
+    let reason = match args.get(3) {
+        None => UnblockReason::Timeout,
+        Some(reason) if is(reason, "timeout") => UnblockReason::Timeout,
+        Some(reason) if is(reason, "error") => UnblockReason::Error,
         Some(_) => {
             return Err(CommandError::text("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR"));
         }
     };
     let id = integer(args.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let client = u64::try_from(id).ok().and_then(|id| clients.get(id));
-    Ok(Reply::Integer(client.is_some_and(|client| client.unblock(how)).into()))
+    Ok(Reply::Integer(client.is_some_and(|client| client.unblock(reason)).into()))
 }
 
 /// `CLIENT INFO`.
-pub fn info(cx: &Immediate<'_>) -> Reply {
+pub fn info(cx: &ImmediateContext<'_>) -> Reply {
     let mut text = Vec::new();
     line::write(&mut text, cx.client, cx.settings, "client|info", cx.now.mono);
     text.push(b'\n');
@@ -84,8 +84,8 @@ pub fn info(cx: &Immediate<'_>) -> Reply {
 }
 
 /// `CLIENT LIST [TYPE type] [ID id …]`.
-pub fn list(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
-    let wanted = filter::Listed::parse(args)?;
+pub fn list(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+    let wanted = filter::ListFilter::parse(args)?;
     let mut text = Vec::new();
     for entry in cx.shared.clients.all().iter().filter(|entry| wanted.includes(entry)) {
         if entry.id == cx.settings.id {
@@ -106,14 +106,14 @@ pub fn kill(
     settings: &mut SessionSettings,
     (clients, users): (&ClientRegistry, &Users),
     args: Args<'_>,
-) -> Answer {
-    let (filter, own) = (Filter::parse(args)?, settings.id);
+) -> CommandResult {
+    let (filter, own) = (KillFilter::parse(args)?, settings.id);
     if let Some(name) = filter.user.as_ref().filter(|name| users.get(name).is_none()) {
-        return Err(refusal(format!("ERR No such user '{}'", shown(name))));
+        return Err(text_error(format!("ERR No such user '{}'", printable(name))));
     }
     let mut killed = 0;
     for entry in clients.all().iter().filter(|entry| filter.includes(entry, own)) {
-        end(settings, entry);
+        close_connection(settings, entry);
         killed += 1;
     }
     match killed {
@@ -124,7 +124,7 @@ pub fn kill(
 }
 
 /// Ends a connection: the one at hand once its reply is out, any other at once.
-fn end(settings: &mut SessionSettings, entry: &ClientEntry) {
+fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     if entry.id == settings.id {
         settings.close_after_reply = true;
     } else {
@@ -134,7 +134,7 @@ fn end(settings: &mut SessionSettings, entry: &ClientEntry) {
 
 /// `CLIENT REPLY ON|OFF|SKIP`. Only `ON` is answered; the session leaves the reply of the others out, since the
 /// mode is no longer [`ReplyMode::On`] when it comes to write it.
-pub fn reply(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
+pub fn reply(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let mode = args.arg(2);
     settings.reply_mode = match settings.reply_mode {
         _ if is(mode, "ON") => ReplyMode::On,
@@ -147,14 +147,14 @@ pub fn reply(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
 }
 
 /// `CLIENT NO-EVICT ON|OFF`.
-pub fn no_evict(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
-    settings.no_evict = one_of(args.arg(2), "on", "off")?;
+pub fn no_evict(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
+    settings.no_evict = parse_switch(args.arg(2), "on", "off")?;
     Ok(Reply::Ok)
 }
 
 /// `CLIENT NO-TOUCH ON|OFF`.
-pub fn no_touch(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
-    settings.no_touch = one_of(args.arg(2), "on", "off")?;
+pub fn no_touch(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
+    settings.no_touch = parse_switch(args.arg(2), "on", "off")?;
     Ok(Reply::Ok)
 }
 
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_kept_until_it_is_unset() {
+    fn a_name_persists_until_it_is_unset() {
         let mut settings = settings();
         assert_eq!(getname(&settings), Reply::Null);
         assert_eq!(setname(&mut settings, args("CLIENT SETNAME me").args()), Ok(Reply::Ok));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_library_is_kept_and_checked() {
+    fn library_info_is_validated_and_stored() {
         let mut settings = settings();
         setinfo(&mut settings, args("CLIENT SETINFO lib-name redis-py").args()).unwrap();
         setinfo(&mut settings, args("CLIENT SETINFO LIB-VER 5.0").args()).unwrap();
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_old_form_of_kill_names_an_address_and_may_be_ones_own() {
+    fn the_old_form_of_kill_takes_an_address_and_can_close_the_caller() {
         let clients = connected(3);
         let mut own = SessionSettings { id: 2, ..settings() };
         assert_eq!(
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_form_of_kill_counts_and_spares_its_caller() {
+    fn the_new_form_of_kill_returns_a_count_and_skips_the_caller() {
         let clients = connected(3);
         let mut own = SessionSettings { id: 2, ..settings() };
         assert_eq!(

@@ -3,29 +3,31 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gyre_cluster::control::Input;
+use gyre_cluster::control::ControlInput;
 use gyre_protocol::{Args, Reply, integer};
 
-use crate::client::commands::words::{is, one_of, shown};
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
+use crate::client::commands::args::{is, parse_switch, printable};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::registry::ClientRegistry;
 use crate::client::settings::SessionSettings;
-use crate::client::tracking::{Redirect, Tracking, TrackingMode};
+use crate::client::tracking::{ClientTracking, Redirect, TrackingMode};
 
-const ONLY_BCAST: CommandError = CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
+const PREFIX_NEEDS_BCAST: CommandError =
+    CommandError::text("ERR PREFIX option requires BCAST mode to be enabled");
 const NOT_WITH_BCAST: CommandError = CommandError::text("ERR OPTIN and OPTOUT are not compatible with BCAST");
-const OTHER_BCAST: CommandError = CommandError::text(
+const BCAST_SWITCH: CommandError = CommandError::text(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
 /// Every change is compared with each.
 const PREFIXES_MAX: usize = 1_024;
-const MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track at most 1024 prefixes");
-const NOBODY: CommandError = CommandError::text("ERR The client ID you want redirect to does not exist");
+const TOO_MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track at most 1024 prefixes");
+const NO_SUCH_REDIRECT_TARGET: CommandError =
+    CommandError::text("ERR The client ID you want redirect to does not exist");
 const TWO_REDIRECTS: CommandError =
     CommandError::text("ERR A client can only redirect to a single other client");
 const TWO_MODES: CommandError = CommandError::text("ERR You can't specify both OPTIN mode and OPTOUT mode");
-const OTHER_MODE: CommandError = CommandError::text(
+const MODE_SWITCH: CommandError = CommandError::text(
     "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
@@ -38,39 +40,39 @@ const ONLY_OPTOUT: CommandError =
     CommandError::text("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
 
 /// How often is looked whether this node hears of changes.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`. Answers once what is read then may be kept,
 /// or after the time in which other nodes should have answered.
-pub async fn tracking(cx: &Context, args: &Arguments) -> Answer {
-    let asked = Asked::parse(args.from(2))?;
-    let is_on = asked.is_on;
-    let set = cx.at_once(|cx| {
-        let set = asked.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
-        cx.client.note_settings(cx.settings);
+pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let options = TrackingOptions::parse(args.from(2))?;
+    let is_on = options.is_on;
+    let set = cx.with_immediate_context(|cx| {
+        let set = options.apply(cx.settings, &cx.node.trackers, &cx.shared.clients);
+        cx.client.publish_settings(cx.settings);
         set.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
     let prefixes = set.transpose()?.flatten().unwrap_or_default();
     // It looks whether there is anything to ask for.
-    cx.node().tell_control(Input::Tick);
-    let patience = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
-    let begun = Instant::now();
-    while is_on && !cx.shared().copies.lock().is_informed() && begun.elapsed() < patience {
-        tokio::time::sleep(LOOK_EVERY).await;
+    cx.node().notify_control(ControlInput::Tick);
+    let timeout = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
+    let started_at = Instant::now();
+    while is_on && !cx.shared().tracking_table.lock().is_up_to_date() && started_at.elapsed() < timeout {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     if let Some(connection) = cx.connection() {
-        cx.shared().copies.lock().listen(cx.reader(), prefixes);
+        cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes);
         let session = &mut *connection.session.borrow_mut();
         if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
             // The EXEC under way, which runs alone, brings the first copies.
-            tracking.last_kept = Some(session.pipeline.next_sequence().wrapping_sub(1));
+            tracking.last_cached = Some(session.pipeline.next_sequence().wrapping_sub(1));
         }
     }
     Ok(Reply::Ok)
 }
 
 /// The arguments of `CLIENT TRACKING`.
-struct Asked {
+struct TrackingOptions {
     is_on: bool,
     mode: TrackingMode,
     no_loop: bool,
@@ -80,60 +82,64 @@ struct Asked {
     redirect: Option<u64>,
 }
 
-impl Asked {
-    fn parse<'a>(words: impl Iterator<Item = &'a [u8]>) -> Result<Asked, CommandError> {
-        let mut words = words;
-        let mut asked = Asked {
-            is_on: one_of(words.next().unwrap_or_default(), "on", "off")?,
+impl TrackingOptions {
+    fn parse<'a>(args: impl Iterator<Item = &'a [u8]>) -> Result<TrackingOptions, CommandError> {
+        let mut args = args;
+        let mut options = TrackingOptions {
+            is_on: parse_switch(args.next().unwrap_or_default(), "on", "off")?,
             mode: TrackingMode::All,
             no_loop: false,
             is_broadcast: false,
             prefixes: Vec::new(),
             redirect: None,
         };
-        while let Some(word) = words.next() {
+        while let Some(arg) = args.next() {
             let mode = match () {
-                () if is(word, "OPTIN") => TrackingMode::OptIn,
-                () if is(word, "OPTOUT") => TrackingMode::OptOut,
-                () if is(word, "NOLOOP") => {
-                    asked.no_loop = true;
+                () if is(arg, "OPTIN") => TrackingMode::OptIn,
+                () if is(arg, "OPTOUT") => TrackingMode::OptOut,
+                () if is(arg, "NOLOOP") => {
+                    options.no_loop = true;
                     continue;
                 }
-                () if is(word, "REDIRECT") => {
-                    let id = integer(words.next().ok_or(CommandError::SYNTAX)?);
+                () if is(arg, "REDIRECT") => {
+                    let id = integer(args.next().ok_or(CommandError::SYNTAX)?);
                     let id = id.ok_or(CommandError::NOT_AN_INTEGER)?;
-                    if asked.redirect.replace(u64::try_from(id).map_err(|_| NOBODY)?).is_some() {
+                    if options
+                        .redirect
+                        .replace(u64::try_from(id).map_err(|_| NO_SUCH_REDIRECT_TARGET)?)
+                        .is_some()
+                    {
                         return Err(TWO_REDIRECTS);
                     }
                     continue;
                 }
-                () if is(word, "BCAST") => {
-                    asked.is_broadcast = true;
+                () if is(arg, "BCAST") => {
+                    options.is_broadcast = true;
                     continue;
                 }
-                () if is(word, "PREFIX") => {
-                    asked.prefixes.push(words.next().ok_or(CommandError::SYNTAX)?.to_vec());
+                () if is(arg, "PREFIX") => {
+                    options.prefixes.push(args.next().ok_or(CommandError::SYNTAX)?.to_vec());
                     continue;
                 }
                 () => return Err(CommandError::SYNTAX),
             };
-            if ![TrackingMode::All, mode].contains(&asked.mode) {
+            if ![TrackingMode::All, mode].contains(&options.mode) {
                 return Err(TWO_MODES);
             }
-            asked.mode = mode;
+            options.mode = mode;
         }
-        Ok(asked)
+        Ok(options)
     }
 
     /// All prefixes of a client that has tracked as `before` says.
-    fn prefixes(&self, before: Option<&Tracking>) -> Result<Vec<Vec<u8>>, CommandError> {
+    fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
         let known = before.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
             () if !self.is_on => return Ok(Vec::new()),
-            () if !self.is_broadcast && !self.prefixes.is_empty() => return Err(ONLY_BCAST),
-            () if before.is_some() && known.is_empty() == self.is_broadcast => return Err(OTHER_BCAST),
+            () if !self.is_broadcast && !self.prefixes.is_empty() => return Err(PREFIX_NEEDS_BCAST),
+            () if before.is_some() && known.is_empty() == self.is_broadcast => return Err(BCAST_SWITCH),
             () if self.is_broadcast && self.mode != TrackingMode::All => return Err(NOT_WITH_BCAST),
-            () if known.len() + self.prefixes.len() > PREFIXES_MAX => return Err(MANY_PREFIXES),
+            () if known.len() + self.prefixes.len() > PREFIXES_MAX => return Err(TOO_MANY_PREFIXES),
             () => {}
         }
         for (index, new) in self.prefixes.iter().enumerate() {
@@ -142,7 +148,7 @@ impl Asked {
             if let Some((which, other)) =
                 others.find(|(_, other)| other.starts_with(new) || new.starts_with(other))
             {
-                let (new, other) = (shown(new), shown(other));
+                let (new, other) = (printable(new), printable(other));
                 let rule = "Prefixes for a single client must not overlap.";
                 let text = format!("ERR Prefix '{new}' overlaps with {which} prefix '{other}'. {rule}");
                 return Err(CommandError::Text(text.into()));
@@ -161,40 +167,41 @@ impl Asked {
         trackers: &Arc<()>,
         clients: &ClientRegistry,
     ) -> Result<(), CommandError> {
-        let Asked { is_on, mode, no_loop, redirect, .. } = self;
+        let TrackingOptions { is_on, mode, no_loop, redirect, .. } = self;
         let find = |client| -> Result<Redirect, CommandError> {
-            let reader = clients.get(client).and_then(|entry| entry.reader()).ok_or(NOBODY)?;
-            Ok(Redirect { client, reader, is_broken: false })
+            let handle =
+                clients.get(client).and_then(|entry| entry.handle()).ok_or(NO_SUCH_REDIRECT_TARGET)?;
+            Ok(Redirect { client, handle, is_broken: false })
         };
         let redirect = redirect.map(find).transpose()?;
         let prefixes = self.prefixes(settings.tracking.as_ref())?;
         let before = settings.tracking.as_ref().map_or(TrackingMode::All, |tracking| tracking.mode);
         if is_on && mode != before && ![mode, before].contains(&TrackingMode::All) {
-            return Err(OTHER_MODE);
+            return Err(MODE_SWITCH);
         }
-        settings.tracking = is_on.then(|| Tracking {
+        settings.tracking = is_on.then(|| ClientTracking {
             mode,
             prefixes,
             no_loop,
             redirect,
             caching: None,
-            last_kept: None,
-            counted: Arc::clone(trackers),
+            last_cached: None,
+            _tracker_ref: Arc::clone(trackers),
         });
         Ok(())
     }
 }
 
 /// `CLIENT CACHING YES|NO`.
-pub fn caching(settings: &mut SessionSettings, args: Args<'_>) -> Answer {
+pub fn caching(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let tracking =
         settings.tracking.as_mut().filter(|tracking| tracking.mode != TrackingMode::All).ok_or(NO_MODE)?;
-    let is_kept = one_of(args.arg(2), "yes", "no")?;
+    let is_cached = parse_switch(args.arg(2), "yes", "no")?;
     match tracking.mode {
-        TrackingMode::OptOut if is_kept => Err(ONLY_OPTIN),
-        TrackingMode::OptIn if !is_kept => Err(ONLY_OPTOUT),
+        TrackingMode::OptOut if is_cached => Err(ONLY_OPTIN),
+        TrackingMode::OptIn if !is_cached => Err(ONLY_OPTOUT),
         _ => {
-            tracking.caching = Some(is_kept);
+            tracking.caching = Some(is_cached);
             Ok(Reply::Ok)
         }
     }
@@ -237,9 +244,9 @@ mod tests {
     use super::*;
     use crate::client::commands::fixtures::{args, settings, text};
 
-    fn track(settings: &mut SessionSettings, line: &str) -> Answer {
-        let asked = Asked::parse(line.split_whitespace().map(str::as_bytes))?;
-        asked.apply(settings, &Arc::default(), &ClientRegistry::default()).map(|()| Reply::Ok)
+    fn track(settings: &mut SessionSettings, line: &str) -> CommandResult {
+        let options = TrackingOptions::parse(line.split_whitespace().map(str::as_bytes))?;
+        options.apply(settings, &Arc::default(), &ClientRegistry::default()).map(|()| Reply::Ok)
     }
 
     fn flags(settings: &SessionSettings) -> Vec<Reply> {
@@ -253,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_refused_as_redis_does() {
+    fn invalid_modes_are_rejected_as_in_redis() {
         let mut settings = settings();
         for (line, error) in [
             ("maybe", "ERR syntax error"),
@@ -283,22 +290,22 @@ mod tests {
     }
 
     #[test]
-    fn caching_is_for_the_next_command_and_the_mode_that_needs_it() {
+    fn caching_applies_to_the_next_command_and_requires_the_matching_mode() {
         let mut settings = settings();
-        let cache = |settings: &mut SessionSettings, word| {
-            caching(settings, args(&format!("CLIENT CACHING {word}")).args())
+        let cache = |settings: &mut SessionSettings, arg| {
+            caching(settings, args(&format!("CLIENT CACHING {arg}")).args())
         };
         assert_eq!(cache(&mut settings, "yes"), Err(NO_MODE));
         track(&mut settings, "ON OPTIN").unwrap();
         assert_eq!(cache(&mut settings, "no"), Err(ONLY_OPTOUT));
         assert_eq!(cache(&mut settings, "YES"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
-        assert_eq!([tracking.is_next_kept(), tracking.is_next_kept()], [true, false]);
+        assert_eq!([tracking.is_next_cached(), tracking.is_next_cached()], [true, false]);
         track(&mut settings, "OFF").unwrap();
         track(&mut settings, "ON OPTOUT").unwrap();
         assert_eq!(cache(&mut settings, "yes"), Err(ONLY_OPTIN));
         assert_eq!(cache(&mut settings, "NO"), Ok(Reply::Ok));
         let tracking = settings.tracking.as_mut().unwrap();
-        assert_eq!([tracking.is_next_kept(), tracking.is_next_kept()], [false, true]);
+        assert_eq!([tracking.is_next_cached(), tracking.is_next_cached()], [false, true]);
     }
 }

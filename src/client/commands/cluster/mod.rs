@@ -15,34 +15,34 @@ use gyre_cluster::topology::{Member, Topology};
 use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
 
-use crate::client::commands::Immediate;
-use crate::client::commands::words::{refusal, shown};
-use crate::client::commands::{Answer, CommandError};
+use crate::client::commands::ImmediateContext;
+use crate::client::commands::args::{printable, text_error};
+use crate::client::commands::{CommandError, CommandResult};
 
-use view::{Shown, View};
+use view::{AdvertisedCluster, AdvertisedNode};
 
 /// `CLUSTER INFO`.
-pub fn info(cx: &Immediate<'_>) -> Reply {
-    render::info(&view(cx), cx.node.clock.is_settled() && cx.node.has_users.load(Ordering::Relaxed))
+pub fn info(cx: &ImmediateContext<'_>) -> Reply {
+    render::info(&view(cx), cx.node.clock.is_trusted() && cx.node.has_users.load(Ordering::Relaxed))
 }
 
 /// `CLUSTER NODES`.
-pub fn nodes(cx: &Immediate<'_>) -> Reply {
+pub fn nodes(cx: &ImmediateContext<'_>) -> Reply {
     render::nodes(&view(cx))
 }
 
 /// `CLUSTER SLOTS`.
-pub fn slots(cx: &Immediate<'_>) -> Reply {
+pub fn slots(cx: &ImmediateContext<'_>) -> Reply {
     render::slots(&view(cx))
 }
 
 /// `CLUSTER SHARDS`.
-pub fn shards(cx: &Immediate<'_>) -> Reply {
+pub fn shards(cx: &ImmediateContext<'_>) -> Reply {
     render::shards(&view(cx))
 }
 
 /// `CLUSTER MYID`, and `MYSHARDID`: each node is a shard of its own.
-pub fn myid(cx: &Immediate<'_>) -> Reply {
+pub fn myid(cx: &ImmediateContext<'_>) -> Reply {
     Reply::text(cx.node.id.to_string())
 }
 
@@ -52,7 +52,7 @@ pub fn keyslot(args: Args<'_>) -> Reply {
 }
 
 /// `CLUSTER LINKS`: one link to each peer that is up, standing for those of all workers.
-pub fn links(cx: &Immediate<'_>) -> Reply {
+pub fn links(cx: &ImmediateContext<'_>) -> Reply {
     let link = |(id, queued): (NodeId, usize)| {
         Reply::map([
             ("direction", Reply::text("to")),
@@ -70,97 +70,107 @@ pub fn links(cx: &Immediate<'_>) -> Reply {
 }
 
 /// `CLUSTER COUNT-FAILURE-REPORTS id`: this node's own view is the only report there is.
-pub fn count_failure_reports(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
+pub fn count_failure_reports(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let view = view(cx);
-    let node = known(&view, args.arg(2))?;
+    let node = find_node(&view, args.arg(2))?;
     Ok(Reply::Integer(i64::from(!node.is_up)))
 }
 
 /// `CLUSTER REPLICAS id`: no node is a replica of another.
-pub fn replicas(cx: &Immediate<'_>, args: Args<'_>) -> Answer {
-    known(&view(cx), args.arg(2))?;
+pub fn replicas(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
+    find_node(&view(cx), args.arg(2))?;
     Ok(Reply::Array(Vec::new()))
 }
 
 /// The member that a client names by its 40 digits.
-fn known<'v>(view: &'v View, id: &[u8]) -> Result<&'v Shown, CommandError> {
+fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v AdvertisedNode, CommandError> {
     let parsed = std::str::from_utf8(id).ok().and_then(|id| id.parse::<NodeId>().ok());
-    parsed.and_then(|id| view.node(id)).ok_or_else(|| refusal(format!("ERR Unknown node {}", shown(id))))
+    parsed
+        .and_then(|id| view.node(id))
+        .ok_or_else(|| text_error(format!("ERR Unknown node {}", printable(id))))
 }
 
 /// What a view was built from.
 #[derive(PartialEq)]
-struct Basis {
+struct ViewCacheKey {
     ring: *const Ring,
     topology: *const Option<Topology>,
     up: Vec<bool>,
     /// It is for clients that speak TLS.
-    is_by_tls: bool,
+    uses_tls: bool,
 }
 
 /// A view, and what keeps its basis' addresses from being reused.
-struct Cached {
-    basis: Basis,
-    _held: (Arc<Ring>, Arc<Option<Topology>>),
-    view: Rc<View>,
+struct CachedView {
+    cache_key: ViewCacheKey,
+    _pinned: (Arc<Ring>, Arc<Option<Topology>>),
+    view: Rc<AdvertisedCluster>,
 }
 
 thread_local! {
     /// The latest view on this worker: clients refresh far more often than the cluster changes.
-    static LATEST: RefCell<Option<Cached>> = const { RefCell::new(None) };
+    static LATEST: RefCell<Option<CachedView>> = const { RefCell::new(None) };
 }
 
 /// The cluster as it is now.
-pub fn view(cx: &Immediate<'_>) -> Rc<View> {
+pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
     let (ring, topology) = (cx.node.ring(), cx.node.topology.load_full());
     let members: Vec<&Member> =
-        topology.as_ref().as_ref().map(|topology| topology.present().collect()).unwrap_or_default();
+        topology.as_ref().as_ref().map(|topology| topology.current_members().collect()).unwrap_or_default();
     let up: Vec<bool> = members.iter().map(|member| cx.node.peers.is_up(member.id)).collect();
-    let is_by_tls = is_by_tls(cx);
-    let basis = Basis { ring: Arc::as_ptr(&ring), topology: Arc::as_ptr(&topology), up, is_by_tls };
+    let uses_tls = uses_tls(cx);
+    let cache_key = ViewCacheKey { ring: Arc::as_ptr(&ring), topology: Arc::as_ptr(&topology), up, uses_tls };
     LATEST.with_borrow_mut(|latest| {
-        if let Some(cached) = latest.as_ref().filter(|cached| cached.basis == basis) {
+        if let Some(cached) = latest.as_ref().filter(|cached| cached.cache_key == cache_key) {
             return Rc::clone(&cached.view);
         }
         let epoch = topology.as_ref().as_ref().map_or(0, |topology| topology.plan.epoch);
-        let nodes = if members.is_empty() { vec![alone(cx)] } else { shown_members(&members, &basis) };
-        let view = Rc::new(View::build(nodes, cx.node.id, &ring, epoch));
+        let nodes = if members.is_empty() {
+            vec![standalone_node(cx)]
+        } else {
+            advertised_nodes(&members, &cache_key)
+        };
+        let view = Rc::new(AdvertisedCluster::build(nodes, cx.node.id, &ring, epoch));
         // Before the cluster has formed, the view depends on the connection: not kept.
         *latest = topology.is_some().then(|| {
-            let held = (Arc::clone(&ring), Arc::clone(&topology));
-            Cached { basis, _held: held, view: Rc::clone(&view) }
+            let pinned = (Arc::clone(&ring), Arc::clone(&topology));
+            CachedView { cache_key, _pinned: pinned, view: Rc::clone(&view) }
         });
         view
     })
 }
 
 /// Whether the client has dialled the port for TLS.
-fn is_by_tls(cx: &Immediate<'_>) -> bool {
+fn uses_tls(cx: &ImmediateContext<'_>) -> bool {
     cx.client.local_address.port() == cx.node.config.load().tls_port
 }
 
-fn shown_members(members: &[&Member], basis: &Basis) -> Vec<Shown> {
-    let shown = |(member, is_up): (&&Member, &bool)| Shown {
+fn advertised_nodes(members: &[&Member], cache_key: &ViewCacheKey) -> Vec<AdvertisedNode> {
+    let advertise = |(member, is_up): (&&Member, &bool)| AdvertisedNode {
         id: member.id,
         host: member.client_addr.host.clone(),
-        port: if basis.is_by_tls && member.tls_port != 0 { member.tls_port } else { member.client_addr.port },
+        port: if cache_key.uses_tls && member.tls_port != 0 {
+            member.tls_port
+        } else {
+            member.client_addr.port
+        },
         tls_port: member.tls_port,
         peer_port: member.peer_addr.port,
         is_up: *is_up,
         ranges: Vec::new(),
     };
-    members.iter().zip(&basis.up).map(shown).collect()
+    members.iter().zip(&cache_key.up).map(advertise).collect()
 }
 
 /// This node before its cluster has formed: at the address the client has dialled.
-fn alone(cx: &Immediate<'_>) -> Shown {
+fn standalone_node(cx: &ImmediateContext<'_>) -> AdvertisedNode {
     let config = cx.node.config.load();
     let tls_port = config.announce_tls_port.unwrap_or(config.tls_port);
     let port = config.announce_port.unwrap_or(config.client_port());
-    Shown {
+    AdvertisedNode {
         id: cx.node.id,
         host: config.announce_host.clone().unwrap_or_else(|| cx.client.local_address.ip().to_string()),
-        port: if is_by_tls(cx) { tls_port } else { port },
+        port: if uses_tls(cx) { tls_port } else { port },
         tls_port,
         peer_port: config.announce_peer_port.unwrap_or(config.peer_port),
         is_up: true,
@@ -178,9 +188,9 @@ mod tests {
     fn a_node_is_known_by_its_id_only() {
         let (view, _) = view::tests::view(3, &[]);
         let id = NodeId(2).to_string();
-        assert_eq!(known(&view, id.as_bytes()).unwrap().id, NodeId(2));
+        assert_eq!(find_node(&view, id.as_bytes()).unwrap().id, NodeId(2));
         for id in [&b"abc"[..], NodeId(9).to_string().as_bytes(), b"\xff"] {
-            let Err(CommandError::Text(text)) = known(&view, id) else { panic!("expected an error") };
+            let Err(CommandError::Text(text)) = find_node(&view, id) else { panic!("expected an error") };
             assert_eq!(text, format!("ERR Unknown node {}", String::from_utf8_lossy(id)));
         }
     }

@@ -1,21 +1,21 @@
-//! `CLUSTER NODES`, `SLOTS`, `SHARDS` and `INFO` as Redis 7.2 writes them, from a [`View`].
+//! `CLUSTER NODES`, `SLOTS`, `SHARDS` and `INFO` as Redis 7.2 writes them, from a [`AdvertisedCluster`].
 
 use std::fmt::Write;
 
 use gyre_protocol::Reply;
 
-use crate::client::commands::cluster::view::{Range, Shown, View};
+use crate::client::commands::cluster::view::{AdvertisedCluster, AdvertisedNode, AdvertisedRange};
 
 /// `CLUSTER NODES`.
-pub fn nodes(view: &View) -> Reply {
+pub fn nodes(view: &AdvertisedCluster) -> Reply {
     let lines: Vec<String> = view.nodes.iter().map(|node| node_line(view, node)).collect();
     Reply::verbatim(lines.concat())
 }
 
 /// The line of one node: `id host:port@peer-port flags primary ping pong epoch link slots…`. Ping and pong times
 /// are 0: there is no such exchange.
-fn node_line(view: &View, node: &Shown) -> String {
-    let Shown { id, host, port, peer_port, .. } = node;
+fn node_line(view: &AdvertisedCluster, node: &AdvertisedNode) -> String {
+    let AdvertisedNode { id, host, port, peer_port, .. } = node;
     let (flags, link) = match (*id == view.myself, node.is_up) {
         (true, _) => ("myself,master", "connected"),
         (false, true) => ("master", "connected"),
@@ -32,8 +32,8 @@ fn node_line(view: &View, node: &Shown) -> String {
 }
 
 /// `CLUSTER SLOTS`: one node a range.
-pub fn slots(view: &View) -> Reply {
-    let entry = |range: &Range| {
+pub fn slots(view: &AdvertisedCluster) -> Reply {
+    let entry = |range: &AdvertisedRange| {
         let node = view.nodes.get(range.node)?;
         let endpoint = Reply::Array(vec![
             Reply::text(node.host.as_str()),
@@ -51,8 +51,8 @@ pub fn slots(view: &View) -> Reply {
 }
 
 /// `CLUSTER SHARDS`: each node is a shard of its own.
-pub fn shards(view: &View) -> Reply {
-    let shard = |node: &Shown| {
+pub fn shards(view: &AdvertisedCluster) -> Reply {
+    let shard = |node: &AdvertisedNode| {
         let slots = node.ranges.iter().flat_map(|(first, last)| [first, last]);
         Reply::map([
             ("slots", Reply::Array(slots.map(|slot| Reply::Integer((*slot).into())).collect())),
@@ -62,7 +62,7 @@ pub fn shards(view: &View) -> Reply {
     Reply::Array(view.nodes.iter().map(shard).collect())
 }
 
-fn shard_node(node: &Shown) -> Reply {
+fn shard_node(node: &AdvertisedNode) -> Reply {
     let tls_port = (node.tls_port != 0).then(|| ("tls-port", Reply::Integer(node.tls_port.into())));
     let fields = [
         ("id", Reply::text(node.id.to_string())),
@@ -79,7 +79,7 @@ fn shard_node(node: &Shown) -> Reply {
 /// `CLUSTER INFO`. A slot with a live majority counts as `ok`, one with fewer live replicas as `pfail` (it is
 /// served at ONE), one without any as `fail`. The state is `fail` if some slot has no live majority, or if
 /// this node does not serve yet: it `is_ready` once it has compared clocks and loaded the ACL users.
-pub fn info(view: &View, is_ready: bool) -> Reply {
+pub fn info(view: &AdvertisedCluster, is_ready: bool) -> Reply {
     let health = view.health;
     let serving = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
     Reply::verbatim(format!(
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_lists_one_node_a_range() {
+    fn slots_lists_one_node_per_range() {
         let (view, _) = view(3, &[2, 3]);
         assert_eq!(
             slots(&view),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_say_who_is_online() {
+    fn shards_report_which_nodes_are_online() {
         let (view, _) = view(3, &[3]);
         let Reply::Array(shards) = shards(&view) else { panic!("expected an array") };
         let health: Vec<String> = shards

@@ -10,7 +10,7 @@ use gyre_storage::{SLOTS, Slot};
 
 /// A member as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct AdvertisedNode {
     pub id: NodeId,
     /// The host that clients dial; never empty.
     pub host: String,
@@ -27,37 +27,42 @@ pub struct Shown {
 
 /// A run of slots shown at one node, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
+pub struct AdvertisedRange {
     pub first: Slot,
     pub last: Slot,
-    /// The node's index in [`View::nodes`].
+    /// The node's index in [`AdvertisedCluster::nodes`].
     pub node: usize,
 }
 
 /// The cluster at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct View {
+pub struct AdvertisedCluster {
     /// The members, this node among them.
-    pub nodes: Vec<Shown>,
+    pub nodes: Vec<AdvertisedNode>,
     pub myself: NodeId,
     /// All slots, ascending; empty before the cluster has formed.
-    pub ranges: Vec<Range>,
+    pub ranges: Vec<AdvertisedRange>,
     /// How well the slots are served.
     pub health: Coverage,
     /// The epoch of the topology; 0 before there is one.
     pub epoch: u64,
 }
 
-impl View {
+impl AdvertisedCluster {
     /// The view of `ring` when `nodes` are its members, their `ranges` still empty.
-    pub fn build(mut nodes: Vec<Shown>, myself: NodeId, ring: &Ring, epoch: u64) -> View {
+    pub fn build(
+        mut nodes: Vec<AdvertisedNode>,
+        myself: NodeId,
+        ring: &Ring,
+        epoch: u64,
+    ) -> AdvertisedCluster {
         nodes.sort_by_key(|node| node.id);
-        let mut ranges: Vec<Range> = Vec::new();
+        let mut ranges: Vec<AdvertisedRange> = Vec::new();
         for slot in 0..SLOTS {
             let Some(owner) = owner(&nodes, ring, slot) else { continue };
             match ranges.last_mut() {
                 Some(range) if range.node == owner && range.last + 1 == slot => range.last = slot,
-                _ => ranges.push(Range { first: slot, last: slot, node: owner }),
+                _ => ranges.push(AdvertisedRange { first: slot, last: slot, node: owner }),
             }
         }
         for range in &ranges {
@@ -66,11 +71,11 @@ impl View {
             }
         }
         let health = ring.coverage(|id| is_up(&nodes, id));
-        View { nodes, myself, ranges, health, epoch }
+        AdvertisedCluster { nodes, myself, ranges, health, epoch }
     }
 
     /// The member of that id.
-    pub fn node(&self, id: NodeId) -> Option<&Shown> {
+    pub fn node(&self, id: NodeId) -> Option<&AdvertisedNode> {
         position(&self.nodes, id).and_then(|index| self.nodes.get(index))
     }
 
@@ -81,16 +86,16 @@ impl View {
 }
 
 /// Where `slot` is shown, as an index into `nodes`, which are sorted by id.
-fn owner(nodes: &[Shown], ring: &Ring, slot: Slot) -> Option<usize> {
+fn owner(nodes: &[AdvertisedNode], ring: &Ring, slot: Slot) -> Option<usize> {
     let replica = ring.replicas(slot).iter().copied().find(|id| is_up(nodes, *id));
     position(nodes, replica.or_else(|| ring.fallbacks(slot).find(|id| is_up(nodes, *id)))?)
 }
 
-fn is_up(nodes: &[Shown], id: NodeId) -> bool {
+fn is_up(nodes: &[AdvertisedNode], id: NodeId) -> bool {
     position(nodes, id).and_then(|index| nodes.get(index)).is_some_and(|node| node.is_up)
 }
 
-fn position(nodes: &[Shown], id: NodeId) -> Option<usize> {
+fn position(nodes: &[AdvertisedNode], id: NodeId) -> Option<usize> {
     nodes.binary_search_by_key(&id, |node| node.id).ok()
 }
 
@@ -103,11 +108,11 @@ pub(super) mod tests {
     use super::*;
 
     /// A view of nodes 1 to `count`, three replicas, those in `down` dead; this node is node 1.
-    pub(in super::super) fn view(count: u64, down: &[u64]) -> (View, Ring) {
+    pub(in super::super) fn view(count: u64, down: &[u64]) -> (AdvertisedCluster, Ring) {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let members: Vec<RingMember> = ids.iter().map(|&id| RingMember::new(id, 150)).collect();
         let ring = Ring::build(&members, 3);
-        let shown = ids.iter().map(|&id| Shown {
+        let nodes = ids.iter().map(|&id| AdvertisedNode {
             id,
             host: "127.0.0.1".into(),
             port: 7000 + u16::try_from(id.0).unwrap(),
@@ -116,10 +121,10 @@ pub(super) mod tests {
             is_up: !down.contains(&id.0),
             ranges: Vec::new(),
         });
-        (View::build(shown.collect(), NodeId(1), &ring, 4), ring)
+        (AdvertisedCluster::build(nodes.collect(), NodeId(1), &ring, 4), ring)
     }
 
-    fn covered(view: &View) -> Vec<Slot> {
+    fn covered(view: &AdvertisedCluster) -> Vec<Slot> {
         view.ranges.iter().flat_map(|range| range.first..=range.last).collect()
     }
 
@@ -152,9 +157,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn neighbouring_slots_of_one_node_are_one_range() {
+    fn adjacent_slots_of_one_node_are_one_range() {
         let (view, _) = view(3, &[2, 3]);
-        assert_eq!(view.ranges, [Range { first: 0, last: SLOTS - 1, node: 0 }]);
+        assert_eq!(view.ranges, [AdvertisedRange { first: 0, last: SLOTS - 1, node: 0 }]);
         assert_eq!((view.health.ok, view.health.minority), (0, 16384));
         assert!(!view.is_ok());
     }
@@ -173,7 +178,7 @@ pub(super) mod tests {
     #[test]
     fn before_the_cluster_has_formed_no_slot_is_shown() {
         let (formed, _) = view(1, &[]);
-        let view = View::build(formed.nodes, NodeId(1), &Ring::empty(), 0);
+        let view = AdvertisedCluster::build(formed.nodes, NodeId(1), &Ring::empty(), 0);
         assert!(view.ranges.is_empty() && !view.is_ok());
     }
 }

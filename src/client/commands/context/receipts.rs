@@ -5,13 +5,13 @@ use std::rc::Rc;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
 
-use super::Context;
+use super::CommandContext;
 use crate::client::acknowledgements::Acknowledgements;
-use crate::worker::Asked;
+use crate::worker::OutcomeFuture;
 
-impl Context {
+impl CommandContext {
     /// Awaits the outcome of `write`, and keeps its receipt for `WAIT`.
-    pub async fn record(&self, write: Asked) -> Outcome {
+    pub async fn await_write(&self, write: OutcomeFuture) -> Outcome {
         let (outcome, receipt) = write.with_receipt().await;
         self.add_receipts(receipt);
         outcome
@@ -28,8 +28,8 @@ impl Context {
     }
 
     /// The same context for a read that the key's primary executes like a write. Its timeout must not lower the count of `WAIT`.
-    pub fn without_receipts(&self) -> Context {
-        Context { place: u32::MAX, effects: Rc::default(), ..self.copy() }
+    pub fn without_receipts(&self) -> CommandContext {
+        CommandContext { connection_index: u32::MAX, effects: Rc::default(), ..self.copy() }
     }
 
     /// Removes the receipts of a command that ran for another worker or node, to be sent with its reply.

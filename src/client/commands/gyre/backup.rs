@@ -11,42 +11,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gyre_cluster::outcome::Outcome;
-use gyre_cluster::tracking::UNKNOWN;
+use gyre_cluster::tracking::UNKNOWN_VERSION;
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, Record, SLOTS, Store};
 use tokio::task::{spawn_blocking, spawn_local};
 
+use crate::client::commands::args::{number, text_error};
 use crate::client::commands::context::unexpected;
 use crate::client::commands::options::integer;
-use crate::client::commands::words::{number, refusal};
-use crate::client::commands::{Answer, Arguments, CommandError, Context};
-use crate::client::scripts::is_of_clients;
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::scripts::is_client_db;
 use crate::client::table;
 use crate::worker::node::Node;
 
 /// In the data directory.
 const CHECKPOINTS: &str = "checkpoints";
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// How often it is looked whether the connection of a checkpoint is still there.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `GYRE BACKUP`: makes a checkpoint, and answers its files. `GYRE BACKUP file offset`: the next bytes of one.
-pub async fn backup(cx: &Context, args: &Arguments) -> Answer {
+pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if let Some(user) = cx.restrictions()
         && !table::resolve(args.args()).is_ok_and(|command| user.may_read_all(command, args.args()))
     {
         return Err(CommandError::text("NOPERM a backup requires permission to read all keys"));
     }
-    let connection = cx.connection().ok_or(CommandError::text("ERR a backup requires a client connection"))?;
+    let connection =
+        cx.connection().ok_or(CommandError::text("ERR a backup requires a client connection"))?;
     let client = connection.session.borrow().settings.id;
     let dir = cx.node().config.load().dir.join(CHECKPOINTS).join(client.to_string());
     match args.len() {
-        2 => begin(cx, dir).await,
+        2 => create_backup_checkpoint(cx, dir).await,
         4 => {
             let name = str::from_utf8(args.get(2)).ok().filter(|name| is_plain_name(name));
             let file = dir.join(name.ok_or(CommandError::text("ERR invalid checkpoint file name"))?);
             let offset = u64::try_from(integer(args.get(3))?).map_err(|_| CommandError::NOT_AN_INTEGER)?;
-            on_disk(move || piece(&file, offset)).await
+            run_blocking(move || read_chunk(&file, offset)).await
         }
         _ => Err(CommandError::SYNTAX),
     }
@@ -57,12 +58,14 @@ pub fn is_plain_name(name: &str) -> bool {
     Path::new(name).file_name().is_some_and(|last| last == name)
 }
 
-async fn begin(cx: &Context, dir: PathBuf) -> Answer {
-    if cx.node().has_lapsed_itself() {
-        return Err(CommandError::text("ERR cannot back up an expired member: this node was down for too long"));
+async fn create_backup_checkpoint(cx: &CommandContext, dir: PathBuf) -> CommandResult {
+    if cx.node().is_expired() {
+        return Err(CommandError::text(
+            "ERR cannot back up an expired member: this node was down for too long",
+        ));
     }
     let (store, to, now) = (Arc::clone(&cx.node().store), dir.clone(), cx.now());
-    let files = on_disk(move || checkpoint(&store, &to)).await?;
+    let files = run_blocking(move || checkpoint(&store, &to)).await?;
     spawn_local(remove_with_connection(cx.copy(), dir));
     let id = Reply::text(cx.node().id.to_string());
     Ok(Reply::map([("id", id), ("taken-at-ms", number(now.0)), ("files", files)]))
@@ -72,33 +75,36 @@ fn checkpoint(store: &Store, to: &Path) -> io::Result<Reply> {
     to.parent().map_or(Ok(()), fs::create_dir_all)?;
     store.checkpoint(to).map_err(io::Error::other)?;
     let describe = |entry: fs::DirEntry| {
-        let about = entry.metadata()?;
+        let metadata = entry.metadata()?;
         Ok(Reply::map([
             ("name", Reply::text(entry.file_name().to_string_lossy().into_owned())),
-            ("bytes", number(about.len())),
+            ("bytes", number(metadata.len())),
             // File names are reused when a store is recreated, so the name alone does not identify a file.
-            ("stamp", Reply::text(format!("{}@{}.{:09}", about.ino(), about.mtime(), about.mtime_nsec()))),
+            (
+                "stamp",
+                Reply::text(format!("{}@{}.{:09}", metadata.ino(), metadata.mtime(), metadata.mtime_nsec())),
+            ),
         ]))
     };
     let files = fs::read_dir(to).and_then(|entries| entries.map(|entry| describe(entry?)).collect());
     files.map(Reply::Array).inspect_err(|_| remove(to))
 }
 
-fn piece(path: &Path, offset: u64) -> io::Result<Reply> {
+fn read_chunk(path: &Path, offset: u64) -> io::Result<Reply> {
     let (mut file, mut bytes) = (File::open(path)?, Vec::new());
     file.seek(SeekFrom::Start(offset))?;
-    file.take(PIECE_BYTES).read_to_end(&mut bytes)?;
+    file.take(CHUNK_BYTES).read_to_end(&mut bytes)?;
     Ok(Reply::Bulk(bytes))
 }
 
-async fn on_disk(work: impl FnOnce() -> io::Result<Reply> + Send + 'static) -> Answer {
+async fn run_blocking(work: impl FnOnce() -> io::Result<Reply> + Send + 'static) -> CommandResult {
     let done = spawn_blocking(work).await.unwrap_or_else(|error| Err(error.into()));
-    done.map_err(|error| refusal(format!("ERR cannot create or read the checkpoint: {error}")))
+    done.map_err(|error| text_error(format!("ERR cannot create or read the checkpoint: {error}")))
 }
 
-async fn remove_with_connection(cx: Context, dir: PathBuf) {
+async fn remove_with_connection(cx: CommandContext, dir: PathBuf) {
     while cx.connection().is_some() {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
     }
     spawn_blocking(move || remove(&dir));
 }
@@ -117,38 +123,43 @@ fn remove(dir: &Path) {
 }
 
 /// `GYRE FORGOTTEN`: in Unix milliseconds. A backup that is not newer may lack deletions whose records are gone here, or soon will be.
-pub fn forgotten(node: &Node) -> Reply {
+pub fn tombstone_cutoff(node: &Node) -> Reply {
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
     // The grace period may have been shorter once.
-    let hidden = (0..SLOTS).map(|slot| node.store.purge_horizon(slot).hidden.millis());
-    let horizon = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
+    let hidden = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
+    let watermark = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
     // So long a deletion may have been under way when the backup was taken, as purging reckons.
-    number(horizon.saturating_add(grace_ms / 6))
+    number(watermark.saturating_add(grace_ms / 6))
 }
 
 /// `GYRE RESTORE key database rows`, which are an [encoded](Record::encoded) record. Nil if the database was flushed since.
-pub async fn restore(cx: &Context, args: &Arguments) -> Answer {
+pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     // He could make himself another user.
     if cx.restrictions().is_some() {
         return Err(CommandError::text("ERR restoring a backup requires a user with all permissions"));
     }
     let node = cx.node();
-    let is_there = |db: &u8| !is_of_clients(*db) || usize::from(*db) < node.config.load().databases;
-    let db = u8::try_from(integer(args.get(3))?).ok().filter(is_there);
+    let db_exists = |db: &u8| !is_client_db(*db) || usize::from(*db) < node.config.load().databases;
+    let db = u8::try_from(integer(args.get(3))?).ok().filter(db_exists);
     let key = KeyRef::new(db.ok_or(CommandError::text("ERR DB index is out of range"))?, args.get(2));
     let rows = Record::decode(args.get(4)).ok().filter(|rows| rows.rows(key).next().is_some());
     let rows = rows.ok_or(CommandError::text("ERR Bad data format"))?;
-    if rows.newest_version() <= node.store.horizon(key.db) {
+    if rows.newest_version() <= node.store.flush_version(key.db) {
         return Ok(Reply::Null);
     }
     // Nothing could overwrite such a row.
     if node.clock.observe(rows.newest_version().hlc, cx.now()).is_err() {
-        return Err(CommandError::text("ERR the key's timestamp is in the future according to this node's clock"));
+        return Err(CommandError::text(
+            "ERR the key's timestamp is in the future according to this node's clock",
+        ));
     }
-    cx.worker().room_for(rows.bytes()).await;
-    match cx.record(cx.worker().ask(|core, shell, now, tag| core.restore(shell, now, tag, key, rows))).await {
+    cx.worker().wait_for_send_capacity(rows.bytes()).await;
+    match cx
+        .await_write(cx.worker().execute(|core, shell, now, tag| core.restore(shell, now, tag, key, rows)))
+        .await
+    {
         Outcome::Written(_) => {
-            cx.changed(key, UNKNOWN).await;
+            cx.invalidate_key(key, UNKNOWN_VERSION).await;
             Ok(Reply::Ok)
         }
         other => Err(unexpected(other)),

@@ -1,13 +1,13 @@
 //! `GYRE …`: this node's view of the cluster ([`status`]), key placement, and anti-entropy.
 
 pub mod backup;
-pub mod hot;
-pub mod purge;
+pub mod hotkeys;
 pub mod repair;
 pub mod status;
+pub mod tombstone_gc;
 pub mod topology;
 
-use gyre_cluster::control::Input;
+use gyre_cluster::control::ControlInput;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::Topology;
@@ -15,20 +15,20 @@ use gyre_protocol::{Args, Reply};
 use gyre_storage::key::slot_of;
 use gyre_storage::{SLOTS, SlotRun, SlotSet};
 
-use crate::client::commands::words::is;
-use crate::client::commands::{Answer, CommandError};
+use crate::client::commands::args::is;
+use crate::client::commands::{CommandError, CommandResult};
 use crate::worker::node::Node;
 
 pub use topology::topology;
 
 /// `GYRE RING`: all of it, or where one key is.
-pub fn ring(node: &Node, args: Args<'_>) -> Answer {
+pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
     match (args.len(), args.arg(2)) {
         (2, _) => Ok(status::ring(node)),
         (4, option) if is(option, "KEY") => {
             let (ring, topology) = (node.ring(), node.topology.load());
             let is_up = |id| node.peers.is_up(id);
-            Ok(place(args.arg(3), &ring, (**topology).as_ref(), is_up))
+            Ok(key_placement(args.arg(3), &ring, (**topology).as_ref(), is_up))
         }
         _ => Err(CommandError::SYNTAX),
     }
@@ -36,24 +36,29 @@ pub fn ring(node: &Node, args: Args<'_>) -> Answer {
 
 /// `GYRE REPAIR`: starts anti-entropy between this node and its peers; with `ALL`, on all nodes; with `SLOT
 /// n`, among the replicas of one slot. `GYRE REPAIR STATUS` reports the progress.
-pub fn repair(node: &Node, args: Args<'_>) -> Answer {
-    let wanted = match (args.len(), args.arg(2)) {
-        (2, _) => Input::Repair,
+pub fn repair(node: &Node, args: Args<'_>) -> CommandResult {
+    let input = match (args.len(), args.arg(2)) {
+        (2, _) => ControlInput::Repair,
         (3, option) if is(option, "STATUS") => return Ok(repair::reply(node)),
-        (3, option) if is(option, "ALL") => Input::RepairEverywhere(SlotSet::all()),
+        (3, option) if is(option, "ALL") => ControlInput::RepairEverywhere(SlotSet::all()),
         (4, option) if is(option, "SLOT") => {
             let slot = std::str::from_utf8(args.arg(3)).ok().and_then(|text| text.parse::<u16>().ok());
             let slot = slot.filter(|slot| *slot < SLOTS).ok_or(CommandError::text("ERR Invalid slot"))?;
-            Input::RepairEverywhere(SlotSet::of(&[SlotRun { first: slot, last: slot }]))
+            ControlInput::RepairEverywhere(SlotSet::of(&[SlotRun { first: slot, last: slot }]))
         }
         _ => return Err(CommandError::SYNTAX),
     };
-    node.tell_control(wanted);
+    node.notify_control(input);
     Ok(Reply::Ok)
 }
 
 /// The slot of `key` and the nodes that hold it, the primary first.
-fn place(key: &[u8], ring: &Ring, topology: Option<&Topology>, is_up: impl Fn(NodeId) -> bool) -> Reply {
+fn key_placement(
+    key: &[u8],
+    ring: &Ring,
+    topology: Option<&Topology>,
+    is_up: impl Fn(NodeId) -> bool,
+) -> Reply {
     let slot = slot_of(key);
     let replica = |id: &NodeId| {
         let member = topology.and_then(|topology| topology.members.get(id));
@@ -81,7 +86,7 @@ mod tests {
     fn a_key_is_placed_on_its_preference_list() {
         let members: Vec<RingMember> = (1..=4).map(|id| RingMember::new(NodeId(id), 150)).collect();
         let ring = Ring::build(&members, 3);
-        let reply = place(b"{a}b", &ring, None, |id| id.0 != 2);
+        let reply = key_placement(b"{a}b", &ring, None, |id| id.0 != 2);
         let Reply::Map(pairs) = reply else { panic!("expected a map") };
         assert_eq!(pairs[1].1, Reply::Integer(15495));
         let expected = ring.replicas(15495).iter().map(|id| {

@@ -1,10 +1,10 @@
 //! `GYRE REPAIR STATUS`: how repair stands, as a RESP map.
 
-use gyre_cluster::repair::{Moved, PairState, PairStatus, RepairStatus};
+use gyre_cluster::repair::{PairState, PairStatus, RepairStatus, TransferStats};
 use gyre_protocol::Reply;
 use gyre_storage::{Hlc, UnixMillis};
 
-use crate::client::commands::words::number;
+use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
 /// The answer to `GYRE REPAIR STATUS`: settings, the slot compared longest ago, sums, and a map for each peer.
@@ -34,7 +34,7 @@ pub fn reply(node: &Node) -> Reply {
         ("keys-compared", number(totals.keys_compared)),
         ("steps-served", number(totals.served)),
         ("steps-waiting", number(status.waiting as u64)),
-        ("orphaned-slots-handed-off", number(totals.strays)),
+        ("orphaned-slots-handed-off", number(totals.orphaned_slots)),
         ("tree-keys", number(tree.keys)),
         ("tree-bytes", number(tree.bytes)),
         ("dirty-segments", number(tree.dirty_segments)),
@@ -60,16 +60,18 @@ fn describe(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
     let member = (**topology).as_ref().and_then(|topology| topology.members.get(&pair.peer));
     let address = member.map_or(Reply::Null, |member| Reply::text(member.client_addr.to_string()));
     let (state, done, total, moved, for_ms) = match pair.state {
-        PairState::Running { done, total, moved, for_ms } => ("running", done, total, moved, for_ms),
-        PairState::Waiting => ("waiting", 0, pair.wanted, Moved::default(), 0),
-        PairState::Down => ("down", 0, pair.wanted, Moved::default(), 0),
-        PairState::Idle => ("idle", 0, 0, Moved::default(), 0),
+        PairState::Running { done, total, stats: moved, elapsed_ms: for_ms } => {
+            ("running", done, total, moved, for_ms)
+        }
+        PairState::Waiting => ("waiting", 0, pair.requested_slots, TransferStats::default(), 0),
+        PairState::Down => ("down", 0, pair.requested_slots, TransferStats::default(), 0),
+        PairState::Idle => ("idle", 0, 0, TransferStats::default(), 0),
     };
     Reply::map([
         ("id", Reply::text(pair.peer.to_string())),
         ("address", address),
         ("state", Reply::text(state)),
-        ("initiator", Reply::Boolean(pair.drives)),
+        ("initiator", Reply::Boolean(pair.is_initiator)),
         ("slots", number(pair.slots as u64)),
         ("slots-done", number(done as u64)),
         ("slots-total", number(total as u64)),
@@ -78,7 +80,7 @@ fn describe(node: &Node, pair: &PairStatus, now: UnixMillis) -> Reply {
         ("running-ms", number(for_ms)),
         ("completed", number(pair.completed)),
         ("failures", number(u64::from(pair.failures))),
-        ("last-error", pair.trouble.map_or(Reply::Null, |trouble| Reply::text(trouble.to_string()))),
+        ("last-error", pair.error.map_or(Reply::Null, |error| Reply::text(error.to_string()))),
         ("verified-seconds-ago", pair.verified_ms_ago.map_or(Reply::Null, |ms| number(ms / 1_000))),
         ("oldest-unverified-seconds", age(pair.oldest.0, now).map_or(Reply::Null, number)),
     ])
@@ -93,20 +95,20 @@ mod tests {
     fn pair(oldest: Hlc) -> PairStatus {
         PairStatus {
             peer: NodeId(2),
-            drives: true,
+            is_initiator: true,
             slots: 1,
-            wanted: 0,
+            requested_slots: 0,
             state: PairState::Idle,
             completed: 0,
             failures: 0,
-            trouble: None,
+            error: None,
             verified_ms_ago: None,
             oldest: (oldest, 7),
         }
     }
 
     #[test]
-    fn the_oldest_is_the_oldest_of_all_peers_and_never_counts_since_the_start() {
+    fn the_oldest_age_is_the_maximum_over_peers_and_is_the_uptime_if_never_verified() {
         let (now, started) = (UnixMillis(100_000), UnixMillis(40_000));
         let of = |clocks: &[Hlc]| {
             let pairs = clocks.iter().map(|&clock| pair(clock)).collect();

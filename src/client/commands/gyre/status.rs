@@ -3,20 +3,20 @@
 use std::sync::atomic::Ordering;
 
 use gyre_cluster::clock::agreement::Skew;
-use gyre_cluster::gossip::StoreState;
+use gyre_cluster::gossip::StoreHealth;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::Ring;
 use gyre_cluster::topology::{Member, MemberState, Topology};
 use gyre_protocol::Reply;
 use gyre_storage::HintStats;
 
-use crate::client::commands::gyre::topology::change;
-use crate::client::commands::gyre::{purge, repair};
-use crate::client::commands::words::number;
+use crate::client::commands::args::number;
+use crate::client::commands::gyre::topology::describe_transition;
+use crate::client::commands::gyre::{repair, tombstone_gc};
 use crate::client::health;
 use crate::control::clocks;
+use crate::worker::maintenance;
 use crate::worker::node::Node;
-use crate::worker::storekeeping;
 
 /// The answer to `GYRE STATUS`: the cluster, this node, and a map for each member.
 pub fn status(node: &Node) -> Reply {
@@ -24,10 +24,10 @@ pub fn status(node: &Node) -> Reply {
     let ring = node.ring();
     let health = health::of(node);
     let mut pairs = vec![
-        ("state", Reply::text(health.word.name())),
+        ("state", Reply::text(health.state.name())),
         ("reason", Reply::text(health.reason)),
-        ("can-stop", Reply::Boolean(health.must_stay.is_none())),
-        ("cannot-stop-reason", health.must_stay.map_or(Reply::Null, Reply::text)),
+        ("can-stop", Reply::Boolean(health.cannot_stop_reason.is_none())),
+        ("cannot-stop-reason", health.cannot_stop_reason.map_or(Reply::Null, Reply::text)),
         ("node", Reply::text(node.id.to_string())),
     ];
     pairs.push(("version", Reply::text(env!("CARGO_PKG_VERSION"))));
@@ -37,10 +37,10 @@ pub fn status(node: &Node) -> Reply {
     pairs.extend(clock(node));
     let oldest = repair::oldest_seconds(&node.control.load().repair, node.now().wall, node.started_at);
     pairs.push(("oldest-unverified-seconds", oldest.map_or(Reply::Null, number)));
-    pairs.extend(purge::lines(node));
+    pairs.extend(tombstone_gc::status_fields(node));
     if let Some(topology) = (**topology).as_ref() {
         pairs.extend(cluster(topology));
-        pairs.push(("transition", change(node).map_or(Reply::Null, Reply::text)));
+        pairs.push(("transition", describe_transition(node).map_or(Reply::Null, Reply::text)));
         let skews = &node.control.load().skews;
         let members = topology.members.values().map(|member| describe(node, &ring, member, skews));
         pairs.push(("nodes", Reply::Array(members.collect())));
@@ -66,8 +66,8 @@ fn clock(node: &Node) -> [(&'static str, Reply); 5] {
 
 /// What an operator should know of this node's clock and store.
 pub fn warnings(node: &Node) -> Vec<String> {
-    let of_clocks = clocks::warnings(&node.control.load(), &node.clock, node.now());
-    of_clocks.into_iter().chain(storekeeping::warning(node)).collect()
+    let clock_warnings = clocks::warnings(&node.control.load(), &node.clock, node.now());
+    clock_warnings.into_iter().chain(maintenance::warning(node)).collect()
 }
 
 fn millis(micros: i64) -> f64 {
@@ -103,12 +103,12 @@ pub fn ring(node: &Node) -> Reply {
 pub fn hints(node: &Node) -> Reply {
     let (counts, now) = (node.store.hint_counts(), node.now().wall);
     let topology = node.topology.load();
-    let shown = node.control.load();
+    let control = node.control.load();
     let target = |stat: &HintStats| {
         let id = NodeId(stat.target);
         let member = (**topology).as_ref().and_then(|topology| topology.members.get(&id));
         let address = member.map_or(Reply::Null, |member| Reply::text(member.client_addr.to_string()));
-        let replay = shown.hints.iter().find(|status| status.target == id);
+        let replay = control.hints.iter().find(|status| status.target == id);
         let age_ms = now.0.saturating_sub(stat.oldest.millis());
         Reply::map([
             ("id", Reply::text(id.to_string())),
@@ -129,11 +129,11 @@ pub fn hints(node: &Node) -> Reply {
         ("bytes", number(counts.bytes)),
         ("max-bytes", number(config.max_hint_bytes as u64)),
         ("window-seconds", number(config.hint_window_seconds)),
-        ("stored", number(counts.kept)),
+        ("stored", number(counts.stored)),
         ("replayed", number(counts.replayed)),
         ("dropped", number(counts.dropped)),
         ("expired", number(counts.expired)),
-        ("fallback-keys-deleted", number(counts.forgotten)),
+        ("fallback-keys-deleted", number(counts.handed_off)),
         ("targets", Reply::Array(node.store.hint_stats().iter().map(target).collect())),
     ])
 }
@@ -179,10 +179,14 @@ fn describe(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply 
         ("primary-share", Reply::Double(owned.primary_share())),
         ("replica-share", Reply::Double(owned.replica_share())),
         ("incarnation", number(member.incarnation)),
-        ("expired", Reply::Boolean(node.has_lapsed(member.id, member.incarnation))),
+        ("expired", Reply::Boolean(node.is_expired_member(member.id, member.incarnation))),
         (
             "down-seconds",
-            node.control.load().away.get(&member.id).map_or(Reply::Null, |away| number(away.as_secs())),
+            node.control
+                .load()
+                .downtimes
+                .get(&member.id)
+                .map_or(Reply::Null, |down_for| number(down_for.as_secs())),
         ),
         ("version", Reply::text(member.build.as_str())),
         ("queued-bytes", number(queued)),
@@ -194,16 +198,16 @@ fn describe(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply 
 /// What `peer` says of itself: "ok", "stopping", "full" if its disk is, or "failed" if its store accepts nothing any more.
 pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     let health = |store, otherwise| match store {
-        StoreState::Failed => "failed",
-        StoreState::Full => "full",
-        StoreState::Well => otherwise,
+        StoreHealth::Failed => "failed",
+        StoreHealth::Full => "full",
+        StoreHealth::Healthy => otherwise,
     };
     if peer == node.id {
-        return Some(health(StoreState::of(&node.store), "ok"));
+        return Some(health(StoreHealth::of(&node.store), "ok"));
     }
     let control = node.control.load();
-    let about = control.peer(peer)?.about.as_ref()?;
-    Some(health(about.store, if about.is_stopping { "stopping" } else { "ok" }))
+    let peer_state = control.peer(peer)?.node_state.as_ref()?;
+    Some(health(peer_state.store, if peer_state.is_stopping { "stopping" } else { "ok" }))
 }
 
 /// How suspicious the silence of `peer` was at the last round of gossip; `None` for this node and before a heartbeat.
@@ -234,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_cover_every_slot_once_and_differ_from_their_neighbours() {
+    fn ranges_cover_every_slot_once_and_differ_from_their_neighbors() {
         let members: Vec<RingMember> = (1..=4).map(|id| RingMember::new(NodeId(id), 150)).collect();
         let ring = Ring::build(&members, 3);
         let ranges = ranges(&ring);

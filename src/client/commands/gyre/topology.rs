@@ -2,45 +2,47 @@
 
 use std::collections::BTreeSet;
 
-use gyre_cluster::control::Status;
+use gyre_cluster::control::ControlStatus;
 use gyre_cluster::node::NodeId;
-use gyre_cluster::topology::{Member, MemberState, Order, Step, Topology};
-use gyre_cluster::transition::Progress;
+use gyre_cluster::topology::{Directive, Member, MemberState, Topology, TransitionPhase};
+use gyre_cluster::transition::TransitionProgress;
 use gyre_protocol::{Args, Reply};
 use gyre_storage::Version;
 use indicatif::HumanBytes;
 
-use crate::client::commands::words::{is, number};
-use crate::client::commands::{Answer, CommandError};
+use crate::client::commands::args::{is, number};
+use crate::client::commands::{CommandError, CommandResult};
 use crate::worker::node::Node;
 
 /// `GYRE TOPOLOGY`: how it stands; `LEAVE [node [DEAD]]`, `SET node [VNODES n] [RACK name]`, `FACTOR n`, `CANCEL`,
 /// `RECOVER node ...`: orders.
-pub fn topology(node: &Node, args: Args<'_>) -> Answer {
-    let words: Vec<&[u8]> = (2..args.len()).map(|index| args.arg(index)).collect();
-    match words[..] {
+pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
+    let argv: Vec<&[u8]> = (2..args.len()).map(|index| args.arg(index)).collect();
+    match argv[..] {
         [] => Ok(status(node)),
-        [word] if is(word, "CANCEL") => order(node, |topology, at| {
-            topology.order_no_change(at);
+        [arg] if is(arg, "CANCEL") => update_topology(node, |topology, at| {
+            topology.cancel_pending_changes(at);
             Ok(())
         }),
-        [word] if is(word, "LEAVE") => leave(node, node.id.to_string().as_bytes(), false),
-        [word, member] if is(word, "LEAVE") => leave(node, member, false),
-        [word, member, dead] if is(word, "LEAVE") && is(dead, "DEAD") => leave(node, member, true),
-        [word, factor] if is(word, "FACTOR") => order(node, |topology, at| {
-            let factor = parsed(factor).ok_or("the replication factor must be from 1 to 7")?;
-            let is_possible = topology.order_replication_factor(at, factor);
-            is_possible.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
+        [arg] if is(arg, "LEAVE") => leave(node, node.id.to_string().as_bytes(), false),
+        [arg, member] if is(arg, "LEAVE") => leave(node, member, false),
+        [arg, member, dead] if is(arg, "LEAVE") && is(dead, "DEAD") => leave(node, member, true),
+        [arg, factor] if is(arg, "FACTOR") => update_topology(node, |topology, at| {
+            let factor = parse_number(factor).ok_or("the replication factor must be from 1 to 7")?;
+            let is_valid = topology.set_replication_factor(at, factor);
+            is_valid.then_some(()).ok_or_else(|| "the replication factor must be from 1 to 7".into())
         }),
-        [word, ref members @ ..] if is(word, "RECOVER") && !members.is_empty() => recover(node, members),
-        [word, member, ref parts @ ..] if is(word, "SET") && !parts.is_empty() => set(node, member, parts),
+        [arg, ref members @ ..] if is(arg, "RECOVER") && !members.is_empty() => recover(node, members),
+        [arg, member, ref options @ ..] if is(arg, "SET") && !options.is_empty() => {
+            set(node, member, options)
+        }
         _ => Err(CommandError::SYNTAX),
     }
 }
 
 /// Has `member` hand on what it owns, and leave; or, if it is dead, others copy that from each other.
-fn leave(node: &Node, member: &[u8], is_dead: bool) -> Answer {
-    order(node, |topology, at| {
+fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
+    update_topology(node, |topology, at| {
         let member = find(topology, member)?;
         let (id, address) = (member.id, member.client_addr.to_string());
         let is_up = id == node.id || node.peers.is_up(id);
@@ -54,12 +56,12 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> Answer {
             }
             _ => {}
         }
-        topology.order(id, at, Order::Leave { is_dead });
-        let wanted = topology.wanted();
-        let (left, factor) = (wanted.owners.len(), wanted.replication_factor);
-        if left < usize::from(factor) && left < topology.plan.layout.owners.len() {
+        topology.set_directive(id, at, Directive::Leave { is_dead });
+        let target = topology.desired_layout();
+        let (remaining, factor) = (target.owners.len(), target.replication_factor);
+        if remaining < usize::from(factor) && remaining < topology.plan.layout.owners.len() {
             return Err(format!(
-                "{left} nodes would be left for {factor} replicas of each key: add a node first, or lower the replication factor"
+                "{remaining} nodes would be left for {factor} replicas of each key: add a node first, or lower the replication factor"
             ));
         }
         Ok(())
@@ -67,65 +69,70 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> Answer {
 }
 
 /// Goes on without `members`, which are lost, though they are so many that the others can decide nothing.
-fn recover(node: &Node, members: &[&[u8]]) -> Answer {
-    order(node, |topology, at| {
+fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
+    update_topology(node, |topology, at| {
         let mut lost = BTreeSet::new();
         for name in members {
             let member = find(topology, name)?;
-            let is_there = member.id == node.id || node.peers.is_up(member.id);
-            if is_there && !topology.has_lost_disk(member.id) {
+            let is_up = member.id == node.id || node.peers.is_up(member.id);
+            if is_up && !topology.has_lost_disk(member.id) {
                 return Err(format!("{} is not lost: it is responding", member.client_addr));
             }
             lost.insert(member.id);
         }
         let owners = &topology.plan.layout.owners;
-        let left = owners.keys().filter(|id| !lost.contains(id)).count();
-        if 2 * left > owners.len() {
+        let remaining = owners.keys().filter(|id| !lost.contains(id)).count();
+        if 2 * remaining > owners.len() {
             return Err(
                 "a majority of the owners remains: remove the lost nodes one at a time instead, which loses no data".into(),
             );
         }
-        topology.recover(&lost, at).then_some(()).ok_or_else(|| "no owner would be left".into())
+        topology.force_recovery(&lost, at).then_some(()).ok_or_else(|| "no owner would be left".into())
     })
 }
 
 /// Gives `member` another weight or rack.
-fn set(node: &Node, member: &[u8], parts: &[&[u8]]) -> Answer {
-    order(node, |topology, at| {
+fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
+    update_topology(node, |topology, at| {
         let id = find(topology, member)?.id;
-        let wanted = topology.wanted();
-        let share = wanted.owners.get(&id).ok_or("that node is leaving or has left the cluster")?;
+        let target = topology.desired_layout();
+        let share = target.owners.get(&id).ok_or("that node is leaving or has left the cluster")?;
         let (mut rack, mut vnodes) = (share.rack.clone(), share.vnodes);
-        for pair in parts.chunks(2) {
+        for pair in options.chunks(2) {
             match *pair {
-                [word, value] if is(word, "VNODES") => {
-                    vnodes = parsed(value).ok_or("VNODES must be from 1 to 4096")?;
+                [arg, value] if is(arg, "VNODES") => {
+                    vnodes = parse_number(value).ok_or("VNODES must be from 1 to 4096")?;
                 }
-                [word, value] if is(word, "RACK") => {
+                [arg, value] if is(arg, "RACK") => {
                     rack = Some(String::from_utf8_lossy(value).into_owned()).filter(|rack| !rack.is_empty());
                 }
                 _ => return Err("syntax error".into()),
             }
         }
-        let is_possible = topology.order(id, at, Order::Own { rack, vnodes });
-        is_possible.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096, and RACK a short name".into())
+        let is_valid = topology.set_directive(id, at, Directive::Own { rack, vnodes });
+        is_valid.then_some(()).ok_or_else(|| "VNODES must be from 1 to 4096, and RACK a short name".into())
     })
 }
 
-/// Changes the document as `change` says, unless that says why not.
-fn order(node: &Node, change: impl FnOnce(&mut Topology, Version) -> Result<(), String>) -> Answer {
-    if !node.clock.is_settled() {
-        return Err(CommandError::text("ERR this node has not compared its clock with its peers yet: try again"));
+/// Changes the document as `update` says, unless that says why not.
+fn update_topology(
+    node: &Node,
+    update: impl FnOnce(&mut Topology, Version) -> Result<(), String>,
+) -> CommandResult {
+    if !node.clock.is_trusted() {
+        return Err(CommandError::text(
+            "ERR this node has not compared its clock with its peers yet: try again",
+        ));
     }
     let at = Version { hlc: node.clock.stamp(node.now().wall), node: node.id.0 };
-    let mut refusal = Some("the cluster has not formed yet".to_string());
-    let installed = node.install(|present| {
-        let mut topology = present?.clone();
-        refusal = change(&mut topology, at).err();
-        refusal.is_none().then_some(topology)
+    let mut rejection = Some("the cluster has not formed yet".to_string());
+    let installed = node.install_topology(|current| {
+        let mut topology = current?.clone();
+        rejection = update(&mut topology, at).err();
+        rejection.is_none().then_some(topology)
     });
-    match (installed, refusal) {
-        (_, Some(refusal)) => Err(CommandError::Text(format!("ERR {refusal}").into())),
+    match (installed, rejection) {
+        (_, Some(rejection)) => Err(CommandError::Text(format!("ERR {rejection}").into())),
         (Err(error), _) => Err(CommandError::Text(format!("ERR {error}").into())),
         (Ok(_), None) => Ok(Reply::Ok),
     }
@@ -146,31 +153,32 @@ fn find<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     }
 }
 
-fn parsed<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
-    std::str::from_utf8(word).ok()?.parse().ok()
+fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
+    std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
 /// The change that is under way, in a line: its step, how far it is, and what it waits for.
-pub fn change(node: &Node) -> Option<String> {
+pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control.load());
     let topology = (**topology).as_ref()?;
     let waiting = control.obstacle.as_ref().map(ToString::to_string);
-    let Some(step) = topology.plan.step() else { return waiting };
+    let Some(step) = topology.plan.phase() else { return waiting };
     let all = topology.members.keys().map(|&id| progress(node, &control, topology.plan.epoch, id));
-    let all: Vec<Progress> = all.filter(|progress| !progress.is_filled()).collect();
-    let percent = all.iter().map(Progress::percent).min().unwrap_or(100);
-    let left = all.iter().filter_map(Progress::seconds_left).max();
-    let left = left.map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
+    let all: Vec<TransitionProgress> = all.filter(|progress| !progress.is_complete()).collect();
+    let percent = all.iter().map(TransitionProgress::percent).min().unwrap_or(100);
+    let remaining = all.iter().filter_map(TransitionProgress::seconds_left).max();
+    let remaining = remaining.map(|seconds| format!(", about {seconds} s left")).unwrap_or_default();
     let bytes = HumanBytes(all.iter().map(|progress| progress.bytes).sum());
-    let waiting = waiting.map(|what| format!("; {what}")).unwrap_or_default();
-    Some(format!("{}: {percent} %, {bytes} copied{left}{waiting}", step.name()))
+    let waiting = waiting.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
+    Some(format!("{}: {percent} %, {bytes} copied{remaining}{waiting}", step.name()))
 }
 
 /// How far the node `id` says that it is with the plan of `epoch`.
-pub fn progress(node: &Node, control: &Status, epoch: u64, id: NodeId) -> Progress {
-    let said = control.peer(id).and_then(|view| view.about.as_ref()).map(|about| about.progress);
-    let said = if id == node.id { Some(control.progress) } else { said };
-    said.filter(|said| said.epoch == epoch).unwrap_or_default()
+pub fn progress(node: &Node, control: &ControlStatus, epoch: u64, id: NodeId) -> TransitionProgress {
+    let reported =
+        control.peer(id).and_then(|view| view.node_state.as_ref()).map(|peer_state| peer_state.progress);
+    let reported = if id == node.id { Some(control.progress) } else { reported };
+    reported.filter(|reported| reported.epoch == epoch).unwrap_or_default()
 }
 
 /// The step of the change that is under way, what it waits for, and how far each node is.
@@ -180,9 +188,9 @@ fn status(node: &Node) -> Reply {
         return Reply::map([("step", Reply::text("bootstrapping")), ("nodes", Reply::Array(Vec::new()))]);
     };
     let plan = &topology.plan;
-    let step = plan.step().map_or("none", Step::name);
-    let is_wanted = topology.wanted().is_same_ring(&plan.layout);
-    let is_changing = plan.change.is_some() || (!is_wanted && control.obstacle.is_none());
+    let step = plan.phase().map_or("none", TransitionPhase::name);
+    let is_target_ring = topology.desired_layout().is_same_ring(&plan.layout);
+    let is_changing = plan.change.is_some() || (!is_target_ring && control.obstacle.is_none());
     let nodes = topology.members.values().filter_map(|member| {
         let progress = progress(node, &control, plan.epoch, member.id);
         let state = topology.state(member.id)?;
@@ -201,7 +209,10 @@ fn status(node: &Node) -> Reply {
         ("epoch", number(plan.epoch)),
         ("step", Reply::text(step)),
         ("changing", Reply::Boolean(is_changing)),
-        ("waiting", control.obstacle.as_ref().map_or(Reply::Null, |what| Reply::text(what.to_string()))),
+        (
+            "waiting",
+            control.obstacle.as_ref().map_or(Reply::Null, |obstacle| Reply::text(obstacle.to_string())),
+        ),
         ("replication-factor", number(u64::from(plan.layout.replication_factor))),
         ("nodes", Reply::Array(nodes.collect())),
     ])

@@ -9,37 +9,39 @@ pub mod text;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use gyre_cluster::channels::ByKind;
+use gyre_cluster::pubsub::ByKind;
 use gyre_cluster::topology::MemberState;
 use gyre_protocol::Reply;
 use gyre_storage::{KeyCount, SlotSet};
 
-use crate::client::commands::{Answer, Arguments, Context, Immediate, REDIS_VERSION, cluster, gyre};
+use crate::client::commands::{
+    Arguments, CommandContext, CommandResult, ImmediateContext, REDIS_VERSION, cluster, gyre,
+};
 use crate::client::health;
 use crate::client::metrics::CommandStats;
 use crate::config::{ClientMode, Config};
 
 use process::Process;
 use sections::Section;
-use text::{Text, hundredths};
+use text::{InfoText, hundredths};
 
 /// How long keys may take to be counted: they only do after a start.
-const COUNT_WAIT: Duration = Duration::from_millis(250);
+const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// `INFO [section …]`. All of it is known at once, but for the keys by database.
-pub async fn info(cx: &Context, args: &Arguments) -> Answer {
-    let sections = sections::chosen(&args.from(1).collect::<Vec<_>>());
+pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let sections = sections::selected(&args.from(1).collect::<Vec<_>>());
     let is_counted = sections.contains(&Section::Keyspace);
     // Many clients send INFO on connecting, so no database is listed if the counts are not available soon.
     let counts = async { if is_counted { cx.count(&SlotSet::all()).await.ok() } else { None } };
-    let counts = tokio::time::timeout(COUNT_WAIT, counts).await.ok().flatten().unwrap_or_default();
-    Ok(cx.at_once(|cx| text_of(cx, &sections, &counts)).unwrap_or(Reply::Null))
+    let counts = tokio::time::timeout(KEY_COUNT_TIMEOUT, counts).await.ok().flatten().unwrap_or_default();
+    Ok(cx.with_immediate_context(|cx| text_of(cx, &sections, &counts)).unwrap_or(Reply::Null))
 }
 
 /// The chosen sections; of each database there are as many keys as counted.
-pub fn text_of(cx: &Immediate<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
+pub fn text_of(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
     let config = cx.node.config.load();
-    let mut text = Text::default();
+    let mut text = InfoText::default();
     for section in sections {
         match section {
             Section::Server => server(&mut text, cx, &config),
@@ -61,7 +63,7 @@ pub fn text_of(cx: &Immediate<'_>, sections: &[Section], counts: &[KeyCount]) ->
     Reply::verbatim(text.into_bytes())
 }
 
-fn server(text: &mut Text, cx: &Immediate<'_>, config: &Config) {
+fn server(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     let uptime = cx.node.uptime().as_secs();
     text.section("Server");
     text.field("redis_version", REDIS_VERSION);
@@ -95,7 +97,7 @@ fn os_name() -> &'static str {
     if cfg!(target_os = "linux") { "Linux" } else { std::env::consts::OS }
 }
 
-fn gyre(text: &mut Text, cx: &Immediate<'_>, config: &Config) {
+fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     let view = cluster::view(cx);
     text.section("Gyre");
     text.field("gyre_version", env!("CARGO_PKG_VERSION"));
@@ -103,9 +105,9 @@ fn gyre(text: &mut Text, cx: &Immediate<'_>, config: &Config) {
     text.field("incarnation", cx.node.incarnation());
     text.field("cluster_name", &config.cluster_name);
     let health = health::of(cx.node);
-    text.field("health", health.word.name());
+    text.field("health", health.state.name());
     text.field("health_reason", health.reason);
-    text.field("cluster_formed", u8::from(cx.node.has_formed()));
+    text.field("cluster_formed", u8::from(cx.node.is_bootstrapped()));
     if let Some(topology) = cx.node.topology.load().as_ref() {
         text.field("cluster_id", format_args!("{:032x}", topology.cluster_id));
         text.field("topology_epoch", topology.plan.epoch);
@@ -131,29 +133,38 @@ fn gyre(text: &mut Text, cx: &Immediate<'_>, config: &Config) {
 }
 
 /// Counters of the coordinators of all workers, since the start.
-fn coordination(text: &mut Text, cx: &Immediate<'_>) {
+fn coordination(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let all = cx.node.coordinators();
-    text.field("digest_mismatches", all.iter().map(|one| one.digest_mismatches).sum::<u64>());
-    let repairs = all.iter().map(|one| one.repairs_blocking + one.repairs_background).sum::<u64>();
+    text.field("digest_mismatches", all.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>());
+    let repairs = all
+        .iter()
+        .map(|coordinator| coordinator.repairs_blocking + coordinator.repairs_background)
+        .sum::<u64>();
     text.field("read_repairs", repairs);
-    text.field("speculative_retries", all.iter().map(|one| one.speculative_retries).sum::<u64>());
-    text.field("rmws_forwarded", all.iter().map(|one| one.forwarded).sum::<u64>());
-    text.field("replica_requests_served", all.iter().map(|one| one.served).sum::<u64>());
+    text.field(
+        "speculative_retries",
+        all.iter().map(|coordinator| coordinator.speculative_retries).sum::<u64>(),
+    );
+    text.field("rmws_forwarded", all.iter().map(|coordinator| coordinator.forwarded).sum::<u64>());
+    text.field("replica_requests_served", all.iter().map(|coordinator| coordinator.served).sum::<u64>());
 }
 
-fn clients(text: &mut Text, cx: &Immediate<'_>, config: &Config) {
+fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.section("Clients");
     text.field("connected_clients", cx.shared.clients.len());
     text.field("cluster_connections", cx.node.peers.links());
     text.field("maxclients", config.maxclients);
     text.field("blocked_clients", cx.shared.blocked.load(Ordering::Relaxed));
     let all = cx.shared.clients.all();
-    text.field("tracking_clients", all.iter().filter(|one| one.settings.lock().tracking.is_some()).count());
+    text.field(
+        "tracking_clients",
+        all.iter().filter(|client| client.settings.lock().tracking.is_some()).count(),
+    );
     text.zeros(&["clients_in_timeout_table", "total_blocking_keys", "total_blocking_keys_on_nokey"]);
 }
 
 /// `used_memory` is the resident set: it is what the machine lacks, caches and memtables included.
-fn memory(text: &mut Text, cx: &Immediate<'_>) {
+fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let (process, store) = (Process::read(), cx.node.store.stats());
     let config = cx.node.config.load();
     text.section("Memory");
@@ -176,7 +187,7 @@ fn memory(text: &mut Text, cx: &Immediate<'_>) {
     text.field("mem_allocator", "jemalloc");
 }
 
-fn persistence(text: &mut Text, cx: &Immediate<'_>) {
+fn persistence(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let status = if cx.node.store.poisoned().is_some() { "err" } else { "ok" };
     text.section("Persistence");
     text.zeros(&["loading", "async_loading", "current_cow_size", "current_fork_perc"]);
@@ -193,7 +204,7 @@ fn persistence(text: &mut Text, cx: &Immediate<'_>) {
     text.field("aof_last_write_status", status);
 }
 
-fn stats(text: &mut Text, cx: &Immediate<'_>) {
+fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let metrics = &cx.shared.metrics;
     let (totals, rates) =
         (metrics.totals(), metrics.rates(cx.node.uptime().as_millis().try_into().unwrap_or(u64::MAX)));
@@ -205,7 +216,7 @@ fn stats(text: &mut Text, cx: &Immediate<'_>) {
     text.field("total_net_output_bytes", totals.bytes_out);
     text.field("instantaneous_input_kbps", hundredths(rates.bytes_in, 1024));
     text.field("instantaneous_output_kbps", hundredths(rates.bytes_out, 1024));
-    text.field("rejected_connections", cx.shared.clients.refused.load(Ordering::Relaxed));
+    text.field("rejected_connections", cx.shared.clients.rejected.load(Ordering::Relaxed));
     text.zeros(&["sync_full", "sync_partial_ok", "sync_partial_err"]);
     let (expired, evicted) = metrics.expired_and_evicted(&cx.node.control.load());
     text.field("expired_keys", expired);
@@ -218,15 +229,15 @@ fn stats(text: &mut Text, cx: &Immediate<'_>) {
     text.field("pubsub_patterns", patterns);
     text.field("pubsubshard_channels", shards);
     text.zeros(&["latest_fork_usec", "total_forks"]);
-    let (keys, copies) = cx.shared.copies.lock().count();
+    let (keys, entries) = cx.shared.tracking_table.lock().count();
     text.field("tracking_total_keys", keys);
-    text.field("tracking_total_items", copies);
-    text.field("tracking_total_prefixes", cx.shared.copies.lock().count_prefixes());
+    text.field("tracking_total_items", entries);
+    text.field("tracking_total_prefixes", cx.shared.tracking_table.lock().count_prefixes());
     text.field("total_error_replies", metrics.errors().iter().map(|(_, count)| count).sum::<u64>());
 }
 
 /// Every node is a primary to clients, and none has the kind of replica that Redis means.
-fn replication(text: &mut Text, run_id: &str) {
+fn replication(text: &mut InfoText, run_id: &str) {
     text.section("Replication");
     text.field("role", "master");
     text.field("connected_slaves", 0);
@@ -243,7 +254,7 @@ fn replication(text: &mut Text, run_id: &str) {
     ]);
 }
 
-fn cpu(text: &mut Text, process: &Process) {
+fn cpu(text: &mut InfoText, process: &Process) {
     let seconds = |millis: u64| format!("{}.{:03}000", millis / 1000, millis % 1000);
     text.section("CPU");
     text.field("used_cpu_sys", seconds(process.system_millis));
@@ -252,7 +263,7 @@ fn cpu(text: &mut Text, process: &Process) {
     text.field("used_cpu_user_children", seconds(0));
 }
 
-fn command_stats(text: &mut Text, commands: &[CommandStats]) {
+fn command_stats(text: &mut InfoText, commands: &[CommandStats]) {
     text.section("Commandstats");
     for command in commands {
         let CommandStats { name, calls, micros, rejected, failed, .. } = command;
@@ -266,14 +277,14 @@ fn command_stats(text: &mut Text, commands: &[CommandStats]) {
     }
 }
 
-fn error_stats(text: &mut Text, errors: &[(String, u64)]) {
+fn error_stats(text: &mut InfoText, errors: &[(String, u64)]) {
     text.section("Errorstats");
     for (code, count) in errors {
         text.field(format_args!("errorstat_{code}"), format_args!("count={count}"));
     }
 }
 
-fn latency_stats(text: &mut Text, commands: &[CommandStats]) {
+fn latency_stats(text: &mut InfoText, commands: &[CommandStats]) {
     text.section("Latencystats");
     for command in commands.iter().filter(|command| command.calls > 0) {
         let micros = |share| command.latency.quantile(share);
@@ -284,13 +295,13 @@ fn latency_stats(text: &mut Text, commands: &[CommandStats]) {
     }
 }
 
-fn cluster_mode(text: &mut Text, config: &Config) {
+fn cluster_mode(text: &mut InfoText, config: &Config) {
     text.section("Cluster");
     text.field("cluster_enabled", u8::from(config.client_mode == ClientMode::Cluster));
 }
 
 /// Further databases are Gyre's own.
-fn keyspace(text: &mut Text, databases: usize, counts: &[KeyCount]) {
+fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
     text.section("Keyspace");
     for (db, count) in counts.iter().enumerate().take(databases).filter(|(_, count)| count.keys > 0) {
         let KeyCount { keys, expiring, ttl_ms } = count;
@@ -303,14 +314,14 @@ fn keyspace(text: &mut Text, databases: usize, counts: &[KeyCount]) {
 mod tests {
     use super::*;
 
-    fn written(write: impl FnOnce(&mut Text)) -> String {
-        let mut text = Text::default();
+    fn written(write: impl FnOnce(&mut InfoText)) -> String {
+        let mut text = InfoText::default();
         write(&mut text);
         String::from_utf8(text.into_bytes()).unwrap()
     }
 
     #[test]
-    fn statistics_by_command_are_in_the_words_of_redis() {
+    fn command_statistics_have_the_format_of_redis() {
         let get = CommandStats {
             name: "get",
             calls: 3,
@@ -343,9 +354,9 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_was_only_refused_has_no_latency() {
-        let refused = CommandStats { name: "get", rejected: 1, ..CommandStats::default() };
-        assert_eq!(written(|text| latency_stats(text, &[refused])), "# Latencystats\r\n");
+    fn a_command_that_was_only_rejected_has_no_latency() {
+        let rejected_only = CommandStats { name: "get", rejected: 1, ..CommandStats::default() };
+        assert_eq!(written(|text| latency_stats(text, &[rejected_only])), "# Latencystats\r\n");
     }
 
     #[test]

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn processor_time_is_found_behind_an_awkward_name() {
+    fn processor_time_is_parsed_after_a_name_with_parentheses() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 100 0 0 0 123 45 0 0 20 0 1 0";
         assert_eq!(processor_millis(stat), (1230, 450));
         assert_eq!(processor_millis(""), (0, 0));

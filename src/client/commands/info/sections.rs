@@ -1,6 +1,6 @@
 //! Which sections of `INFO` a client asks for.
 
-use crate::client::commands::words::is;
+use crate::client::commands::args::is;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Section {
@@ -52,7 +52,7 @@ const SECTIONS: [(Section, &str, bool); 14] = [
 ];
 
 /// The sections that the arguments behind `INFO` name, each once, in the order of the text. Unknown names name none.
-pub fn chosen(names: &[&[u8]]) -> Vec<Section> {
+pub fn selected(names: &[&[u8]]) -> Vec<Section> {
     let has = |name: &str| names.iter().any(|given| is(given, name));
     let (all, default) = (has("all") || has("everything"), names.is_empty() || has("default"));
     let wanted = SECTIONS.iter().filter(|(_, name, is_default)| all || (default && *is_default) || has(name));
@@ -64,11 +64,11 @@ mod tests {
     use super::*;
 
     fn of(names: &str) -> Vec<Section> {
-        chosen(&names.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
+        selected(&names.split_whitespace().map(str::as_bytes).collect::<Vec<_>>())
     }
 
     #[test]
-    fn sections_come_once_and_in_order() {
+    fn sections_appear_once_and_in_order() {
         assert_eq!(of("memory SERVER memory"), [Section::Server, Section::Memory]);
         assert_eq!(of("nosuch"), []);
         assert_eq!(of("all").len(), SECTIONS.len());
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn statistics_by_command_come_only_when_asked_for() {
+    fn command_statistics_appear_only_on_request() {
         let default = of("");
         assert_eq!(default, of("default"));
         assert!(!default.contains(&Section::Commandstats) && default.contains(&Section::Keyspace));

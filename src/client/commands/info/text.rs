@@ -4,9 +4,9 @@ use std::fmt::{Display, Write};
 
 /// An `INFO` text under construction.
 #[derive(Debug, Default)]
-pub struct Text(String);
+pub struct InfoText(String);
 
-impl Text {
+impl InfoText {
     /// Begins a section.
     pub fn section(&mut self, title: &str) {
         if !self.0.is_empty() {
@@ -62,8 +62,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sections_are_apart_by_an_empty_line() {
-        let mut text = Text::default();
+    fn sections_are_separated_by_an_empty_line() {
+        let mut text = InfoText::default();
         text.section("Server");
         text.field("a", 1);
         text.section("Memory");
@@ -75,11 +75,11 @@ mod tests {
     }
 
     #[test]
-    fn sizes_for_people_have_a_unit_and_two_decimals() {
-        for (bytes, shown) in
+    fn human_readable_sizes_have_a_unit_and_two_decimals() {
+        for (bytes, expected) in
             [(0, "0B"), (1023, "1023B"), (916_288, "894.81K"), (25_274_793_984, "23.53G"), (1 << 40, "1.00T")]
         {
-            assert_eq!(human(bytes), shown);
+            assert_eq!(human(bytes), expected);
         }
         assert_eq!((hundredths(1, 3).as_str(), hundredths(5, 0).as_str()), ("0.33", "0.00"));
     }

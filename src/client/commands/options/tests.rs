@@ -4,12 +4,12 @@ use super::*;
 
 const NOW: UnixMillis = UnixMillis(1_000_000);
 
-fn words(text: &'static str) -> impl Iterator<Item = &'static [u8]> {
-    text.split(' ').filter(|word| !word.is_empty()).map(str::as_bytes)
+fn split_args(text: &'static str) -> impl Iterator<Item = &'static [u8]> {
+    text.split(' ').filter(|arg| !arg.is_empty()).map(str::as_bytes)
 }
 
 fn set(text: &'static str) -> Result<SetOptions, CommandError> {
-    parse_set(words(text), NOW)
+    parse_set(split_args(text), NOW)
 }
 
 fn at(millis: u64) -> ExpiryChange {
@@ -21,7 +21,7 @@ fn set_options_combine_as_in_redis() {
     assert_eq!(set(""), Ok(SetOptions::default()));
     assert_eq!(
         set("nX Ex 10 gEt"),
-        Ok(SetOptions { condition: Condition::Nx, expiry: at(1_010_000), get: true })
+        Ok(SetOptions { condition: SetCondition::Nx, expiry: at(1_010_000), get: true })
     );
     assert_eq!(set("px 5").unwrap().expiry, at(1_000_005));
     assert_eq!(set("exat 5 xx").unwrap().expiry, at(5_000));
@@ -48,8 +48,8 @@ fn expiry_times_of_set_are_positive_and_fit() {
 }
 
 #[test]
-fn getex_takes_one_change() {
-    let getex = |text| parse_getex(words(text), NOW);
+fn getex_accepts_one_expiry_option() {
+    let getex = |text| parse_getex(split_args(text), NOW);
     assert_eq!(getex(""), Ok(ExpiryChange::Keep));
     assert_eq!(getex("persist"), Ok(ExpiryChange::Clear));
     assert_eq!(getex("PX 7"), Ok(at(1_000_007)));
@@ -62,7 +62,7 @@ fn getex_takes_one_change() {
 #[test]
 fn expire_takes_past_times_and_conditions() {
     let expire =
-        |time: &str, text| parse_expire(time.as_bytes(), words(text), TimeUnit::SECONDS, NOW, "expire");
+        |time: &str, text| parse_expire(time.as_bytes(), split_args(text), TimeUnit::SECONDS, NOW, "expire");
     assert_eq!(expire("10", ""), Ok((UnixMillis(1_010_000), ExpireCondition::Always)));
     assert_eq!(expire("-10", "gt"), Ok((UnixMillis(990_000), ExpireCondition::Gt)));
     assert_eq!(expire("-99999999", "nx"), Ok((UnixMillis(0), ExpireCondition::Nx)));
@@ -70,7 +70,7 @@ fn expire_takes_past_times_and_conditions() {
     assert_eq!(expire("1", "gt xx").unwrap().1, ExpireCondition::Gt);
     assert_eq!(expire("1", "nx nx").unwrap().1, ExpireCondition::Nx);
     for text in ["nx xx", "gt nx", "nx lt gt"] {
-        assert_eq!(expire("1", text), Err(UNIT_CONFLICT), "{text}");
+        assert_eq!(expire("1", text), Err(NX_CONFLICT), "{text}");
     }
     assert_eq!(expire("1", "lt gt"), Err(GT_LT_CONFLICT));
     for option in ["foo", "foo\0\r\nbar"] {
@@ -101,7 +101,7 @@ fn databases_and_copy_options_are_checked() {
     assert_eq!(parse_database(b"16", 16), Err(BAD_DATABASE));
     assert_eq!(parse_database(b"-1", 16), Err(BAD_DATABASE));
     assert_eq!(parse_database(b"4294967296", 16), Err(BAD_NUMBER));
-    let copy = |text| parse_copy(words(text), 16);
+    let copy = |text| parse_copy(split_args(text), 16);
     assert_eq!(copy("db 3 REPLACE"), Ok(CopyOptions { db: Some(3), replace: true }));
     assert_eq!(copy("db"), Err(CommandError::SYNTAX));
     assert_eq!(copy("nx"), Err(CommandError::SYNTAX));
@@ -109,12 +109,12 @@ fn databases_and_copy_options_are_checked() {
 
 #[test]
 fn scan_options_are_checked() {
-    let options = parse_scan(words("count 100 match a* type string")).unwrap();
+    let options = parse_scan(split_args("count 100 match a* type string")).unwrap();
     assert_eq!(options, ScanOptions { pattern: Some(b"a*"), count: 100, type_name: Some(b"string") });
     for text in ["count 0", "count -1", "count", "foo 1", "match"] {
-        assert_eq!(parse_scan(words(text)), Err(CommandError::SYNTAX), "{text}");
+        assert_eq!(parse_scan(split_args(text)), Err(CommandError::SYNTAX), "{text}");
     }
-    assert_eq!(parse_scan(words("count x")), Err(CommandError::NOT_AN_INTEGER));
+    assert_eq!(parse_scan(split_args("count x")), Err(CommandError::NOT_AN_INTEGER));
     assert_eq!(parse_cursor(b"18446744073709551615"), Ok(u64::MAX));
     assert_eq!((parse_cursor(b""), parse_cursor(b"-1"), parse_cursor(b"+7")), (Ok(0), Ok(u64::MAX), Ok(7)));
     for text in [&b"x"[..], b"-", b" 1", b"1x", b"18446744073709551616"] {

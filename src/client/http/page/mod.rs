@@ -4,34 +4,39 @@ use std::rc::Rc;
 
 use hyper::header::{self, HeaderValue};
 
-use super::{Answer, Front, text};
-use crate::client::commands::Context;
-use crate::client::seeing::overview;
+use super::{HttpResponse, HttpSession, ok_response};
+use crate::client::commands::CommandContext;
+use crate::client::monitoring::overview;
 
 /// Forbids external resources, framing, and turning strings into markup, because key names are untrusted input.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 /// The file at `path`, if the page has one there.
-pub(super) fn file(path: &str) -> Option<Answer> {
-    Some(guarded(match path {
-        "/" => text("text/html; charset=utf-8", include_str!("index.html")),
-        "/page.css" => text("text/css; charset=utf-8", include_str!("page.css")),
-        "/page.js" => text("text/javascript; charset=utf-8", include_str!("page.js")),
+pub(super) fn static_file(path: &str) -> Option<HttpResponse> {
+    Some(with_security_headers(match path {
+        "/" => ok_response("text/html; charset=utf-8", include_str!("index.html")),
+        "/page.css" => ok_response("text/css; charset=utf-8", include_str!("page.css")),
+        "/page.js" => ok_response("text/javascript; charset=utf-8", include_str!("page.js")),
         _ => return None,
     }))
 }
 
 /// `GET /overview`.
-pub(super) async fn overview(Front { worker, connections, .. }: &Front) -> Answer {
-    let cx = Context::alone(Rc::clone(worker), Rc::clone(connections), 0, worker.config().levels());
-    guarded(text("application/json", overview::json(&cx).await))
+pub(super) async fn overview(HttpSession { worker, connections, .. }: &HttpSession) -> HttpResponse {
+    let cx = CommandContext::without_connection(
+        Rc::clone(worker),
+        Rc::clone(connections),
+        0,
+        worker.config().levels(),
+    );
+    with_security_headers(ok_response("application/json", overview::json(&cx).await))
 }
 
-fn guarded(mut answer: Answer) -> Answer {
-    let headers = answer.headers_mut();
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+fn with_security_headers(mut response: HttpResponse) -> HttpResponse {
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(SECURITY_POLICY));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    answer
+    response
 }

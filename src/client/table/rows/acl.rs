@@ -3,15 +3,15 @@
 use gyre_protocol::Reply;
 
 use crate::client::commands::acl;
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, flags};
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, flags};
 
 /// What rows leave out.
-const ROW: Command = Command {
+const DEFAULTS: Command = Command {
     group: Group::Server,
     arity: 2,
     flags: flags("admin noscript loading stale"),
     since: "6.0.0",
-    ..table::ROW
+    ..table::DEFAULTS
 };
 
 pub(super) const ROWS: &[Command] = &[
@@ -24,102 +24,102 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "acl|cat",
-        run: Run::AtOnce(|_, args| acl::cat(args)),
+        handler: Handler::Immediate(|_, args| acl::cat(args)),
         arity: -2,
         flags: flags("noscript loading stale"),
         summary: "Show the category names that ACL rules accept, or expand one category to its commands",
         complexity: "O(C) for C commands in the command table",
         arguments: "[categoryname]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|deluser",
-        run: Run::Task(|cx, args| Box::pin(acl::deluser(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(acl::deluser(cx, args))),
         arity: -3,
         summary: "Delete users on all nodes, and close their connections",
         complexity: "O(M log N) for M users given, out of N",
         arguments: "username...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|dryrun",
-        run: Run::AtOnce(|cx, args| acl::dryrun(cx, args)),
+        handler: Handler::Immediate(|cx, args| acl::dryrun(cx, args)),
         arity: -4,
         since: "7.0.0",
         summary: "Test a request against a user's permissions; nothing is run",
         complexity: "O(R * A) for R rules and A arguments",
         arguments: "username command [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|genpass",
-        run: Run::AtOnce(|_, args| acl::genpass(args)),
+        handler: Handler::Immediate(|_, args| acl::genpass(args)),
         arity: -2,
         flags: flags("noscript loading stale"),
         summary: "Create a random hexadecimal password, of 256 bits by default",
         arguments: "[bits:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|getuser",
-        run: Run::AtOnce(|cx, args| Ok(acl::getuser(cx, args))),
+        handler: Handler::Immediate(|cx, args| Ok(acl::getuser(cx, args))),
         arity: 3,
         summary: "Describe one user: flags, password hashes, and allowed commands, keys and channels",
         complexity: "O(R) for R rules of the user",
         arguments: "username",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|list",
-        run: Run::AtOnce(|cx, _| Ok(acl::list(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(acl::list(cx))),
         summary: "Print every user as one line of rules",
         complexity: "O(R) for R rules of all users",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|load",
-        run: Run::Task(|cx, _| Box::pin(acl::load(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(acl::load(cx))),
         summary: "Refresh this node's copy of the cluster's users immediately",
         complexity: "O(R) for R rules of all users",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|log",
-        run: Run::AtOnce(|cx, args| acl::log(cx, args)),
+        handler: Handler::Immediate(|cx, args| acl::log(cx, args)),
         arity: -2,
         summary: "Read or clear this node's record of failed logins and permission errors",
         complexity: "O(M) for M entries returned",
         arguments: "[operation:<count:integer|RESET>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|save",
-        run: Run::AtOnce(|_, _| Ok(Reply::Ok)),
+        handler: Handler::Immediate(|_, _| Ok(Reply::Ok)),
         summary: "Reply OK and do nothing, because users are persisted whenever they change",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|setuser",
-        run: Run::Task(|cx, args| Box::pin(acl::setuser(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(acl::setuser(cx, args))),
         arity: -3,
         summary: "Apply rules to a user on all nodes; an unknown name creates the user",
         complexity: "O(R) for R rules of the user",
         arguments: "username [rule...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|users",
-        run: Run::AtOnce(|cx, _| Ok(acl::users(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(acl::users(cx))),
         summary: "Name every user of the cluster",
         complexity: "O(N) for N users",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "acl|whoami",
-        run: Run::AtOnce(|cx, _| Ok(acl::whoami(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(acl::whoami(cx))),
         flags: flags("noscript loading stale"),
         summary: "Show which user this connection is logged in as",
-        ..ROW
+        ..DEFAULTS
     },
     Command { name: "acl|help", group: Group::Server, since: "6.0.0", ..HELP },
 ];

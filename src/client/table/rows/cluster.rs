@@ -1,10 +1,10 @@
 //! The cluster as Redis Cluster clients ask for it.
 
 use crate::client::commands::{cluster, cluster_keys};
-use crate::client::table::{self, CONTAINER, Command, Deprecation, Group, HELP, Run, flags};
+use crate::client::table::{self, CONTAINER, Command, Deprecation, Group, HELP, Handler, flags};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Cluster, ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::Cluster, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
@@ -16,29 +16,29 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "cluster|info",
-        run: Run::AtOnce(|cx, _| Ok(cluster::info(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::info(cx))),
         arity: 2,
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
         summary: "Summarize slot coverage, member count and epoch as this node sees them",
         complexity: "O(R) for R slot ranges",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|nodes",
-        run: Run::AtOnce(|cx, _| Ok(cluster::nodes(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::nodes(cx))),
         arity: 2,
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "3.0.0",
         summary: "Print one line per member, with its address, state and the slots for which it is the first replica",
         complexity: "O(R) for R slot ranges",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|slots",
-        run: Run::AtOnce(|cx, _| Ok(cluster::slots(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::slots(cx))),
         arity: 2,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output"],
@@ -46,62 +46,62 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List each slot range with its first replica, so that clients can route requests",
         complexity: "O(R) for R slot ranges",
         deprecated: Some(Deprecation { since: "7.0.0", replaced_by: "`CLUSTER SHARDS`" }),
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|shards",
-        run: Run::AtOnce(|cx, _| Ok(cluster::shards(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::shards(cx))),
         arity: 2,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output"],
         since: "7.0.0",
         summary: "List each node as a shard of its own, with the slots for which it is the first replica",
         complexity: "O(R) for R slot ranges",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|myid",
-        run: Run::AtOnce(|cx, _| Ok(cluster::myid(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::myid(cx))),
         arity: 2,
         flags: flags("stale"),
         since: "3.0.0",
         summary: "Show the 40-digit identifier of this node",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|myshardid",
-        run: Run::AtOnce(|cx, _| Ok(cluster::myid(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::myid(cx))),
         arity: 2,
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "7.2.0",
         summary: "Same as CLUSTER MYID, because each node is its own shard",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|keyslot",
-        run: Run::AtOnce(|_, args| Ok(cluster::keyslot(args))),
+        handler: Handler::Immediate(|_, args| Ok(cluster::keyslot(args))),
         arity: 3,
         flags: flags("stale"),
         since: "3.0.0",
         summary: "Compute which of the 16,384 slots a key name belongs to",
         complexity: "O(B) for a key name of B bytes",
         arguments: "key:string",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|countkeysinslot",
-        run: Run::Task(|cx, args| Box::pin(cluster_keys::count_keys_in_slot(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(cluster_keys::count_keys_in_slot(cx, args))),
         arity: 3,
         flags: flags("stale"),
         since: "3.0.0",
         summary: "Report how many keys one slot has in the selected database",
         arguments: "slot:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|getkeysinslot",
-        run: Run::Task(|cx, args| Box::pin(cluster_keys::get_keys_in_slot(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(cluster_keys::get_keys_in_slot(cx, args))),
         arity: 4,
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
@@ -109,22 +109,22 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Fetch up to count key names from one slot, whichever nodes store it",
         complexity: "O(M) for M keys returned",
         arguments: "slot:integer count:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|links",
-        run: Run::AtOnce(|cx, _| Ok(cluster::links(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(cluster::links(cx))),
         arity: 2,
         flags: flags("stale"),
         tips: &["nondeterministic_output"],
         since: "7.0.0",
         summary: "Show one entry per connected peer, with the bytes queued for it",
         complexity: "O(N) for N nodes",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|count-failure-reports",
-        run: Run::AtOnce(|cx, args| cluster::count_failure_reports(cx, args)),
+        handler: Handler::Immediate(|cx, args| cluster::count_failure_reports(cx, args)),
         arity: 3,
         flags: flags("admin stale"),
         tips: &["nondeterministic_output"],
@@ -132,11 +132,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Reply 1 if this node considers the named node down, and 0 otherwise",
         complexity: "O(N) for N nodes",
         arguments: "node-id",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "cluster|replicas",
-        run: Run::AtOnce(|cx, args| cluster::replicas(cx, args)),
+        handler: Handler::Immediate(|cx, args| cluster::replicas(cx, args)),
         arity: 3,
         flags: flags("admin stale"),
         tips: &["nondeterministic_output"],
@@ -144,7 +144,7 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Reply with an empty list, because Gyre replicates slots rather than whole nodes",
         complexity: "O(N) for N nodes",
         arguments: "node-id",
-        ..ROW
+        ..DEFAULTS
     },
     Command { name: "cluster|help", group: Group::Cluster, since: "5.0.0", ..HELP },
 ];

@@ -1,35 +1,36 @@
 //! The table itself.
 
-use crate::client::table::{self, Command, Group, HELP, Run, categories, docs, flags, introspect};
+use crate::client::table::{self, Command, Group, HELP, Handler, categories, docs, flags, introspect};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Server, categories: categories("connection"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::Server, categories: categories("connection"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "command",
-        run: Run::AtOnce(|_, _| Ok(introspect::commands())),
+        handler: Handler::Immediate(|_, _| Ok(introspect::commands())),
         arity: -1,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
         since: "2.8.13",
         summary: "Describe every command that Gyre supports: arity, flags and key positions",
         complexity: "O(C) for C commands in the command table",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|count",
-        run: Run::AtOnce(|_, _| Ok(introspect::count())),
+        handler: Handler::Immediate(|_, _| Ok(introspect::count())),
         arity: 2,
         flags: flags("loading stale"),
         since: "2.8.13",
         summary: "Report how many commands Gyre supports, excluding subcommands",
         complexity: "O(C) for C commands in the command table",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|info",
-        run: Run::AtOnce(|_, args| Ok(introspect::infos(args.from(2)))),
+        handler: Handler::Immediate(|_, args| Ok(introspect::infos(args.from(2)))),
         arity: -2,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
@@ -37,11 +38,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Describe the arity, flags and key positions of the named commands, or of all",
         complexity: "O(M) for M commands returned",
         arguments: "[command-name...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|docs",
-        run: Run::AtOnce(|_, args| Ok(docs::docs(args.from(2)))),
+        handler: Handler::Immediate(|_, args| Ok(docs::docs(args.from(2)))),
         arity: -2,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
@@ -49,11 +50,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Show the summary, complexity and syntax of the named commands, or of all",
         complexity: "O(M) for M commands returned",
         arguments: "[command-name...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|list",
-        run: Run::AtOnce(|_, args| Ok(introspect::list(args.from(2)))),
+        handler: Handler::Immediate(|_, args| Ok(introspect::list(args.from(2)))),
         arity: -2,
         flags: flags("loading stale"),
         tips: &["nondeterministic_output_order"],
@@ -61,29 +62,29 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Name the supported commands, optionally only those in an ACL category or matching a pattern",
         complexity: "O(C) for C commands in the command table",
         arguments: "[FILTERBY filterby:<MODULE module-name|ACLCAT category|PATTERN pattern>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|getkeys",
-        run: Run::AtOnce(|_, args| Ok(introspect::get_keys(args.from(2), false))),
+        handler: Handler::Immediate(|_, args| Ok(introspect::get_keys(args.from(2), false))),
         arity: -3,
         flags: flags("loading stale"),
         since: "2.8.13",
         summary: "Show which arguments of a request are keys, without running it",
         complexity: "O(A) for A arguments",
         arguments: "command [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|getkeysandflags",
-        run: Run::AtOnce(|_, args| Ok(introspect::get_keys(args.from(2), true))),
+        handler: Handler::Immediate(|_, args| Ok(introspect::get_keys(args.from(2), true))),
         arity: -3,
         flags: flags("loading stale"),
         since: "7.0.0",
         summary: "Like COMMAND GETKEYS, and also show whether each key is read, written or deleted",
         complexity: "O(A) for A arguments",
         arguments: "command [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "command|help",

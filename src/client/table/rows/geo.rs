@@ -3,16 +3,16 @@
 use crate::client::batch;
 use crate::client::commands::elements;
 use crate::client::lookup;
-use crate::client::table::{self, Command, Deprecation, Group, Run, categories, flags, key_behind, keys};
+use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, key_after, keys};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Geo, categories: categories("geo"), ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::Geo, categories: categories("geo"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "geoadd",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -20,12 +20,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Store named locations in a sorted set, with their coordinates encoded as scores",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key [condition:<NX|XX>] [CH] longitude-latitude-member:(longitude:double latitude:double member)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "geodist",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -33,12 +33,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Measure the great-circle distance from one stored location to another",
         complexity: "O(log N) for N members",
         arguments: "key member1 member2 [unit:<M|KM|FT|MI>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "geohash",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -46,12 +46,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Encode stored locations as 11-character geohashes",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key [member...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "geopos",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -59,12 +59,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Look up the coordinates of stored locations",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key [member...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "geosearch",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -7,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -72,11 +72,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Find the locations within a radius or rectangle around a point or a member",
         complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
         arguments: "key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [WITHCOORD] [WITHDIST] [WITHHASH]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "geosearchstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -8,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
@@ -84,17 +84,17 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run GEOSEARCH, and overwrite the destination key with the matches",
         complexity: "O(log N + M log M) for N members in the source, and M members examined, stored or overwritten",
         arguments: "destination:key source:key from:<FROMMEMBER member|FROMLONLAT longitude-latitude:(longitude:double latitude:double)> by:<circle:(BYRADIUS radius:double unit:<M|KM|FT|MI>)|box:(BYBOX width:double height:double unit:<M|KM|FT|MI>)> [order:<ASC|DESC>] [count:(COUNT count:integer [ANY])] [STOREDIST]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "georadius",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -6,
         flags: flags("write denyoom movablekeys"),
         keys: &[
             keys(1, 0, 1, "RO access"),
-            key_behind("STORE", 6, "OW update"),
-            key_behind("STOREDIST", 6, "OW update"),
+            key_after("STORE", 6, "OW update"),
+            key_after("STOREDIST", 6, "OW update"),
         ],
         since: "3.2.0",
         summary: "Find the locations within a radius of given coordinates, and optionally store them",
@@ -104,12 +104,12 @@ pub(super) const ROWS: &[Command] = &[
             replaced_by: "`GEOSEARCH ... BYRADIUS` or `GEOSEARCHSTORE ... BYRADIUS`",
         }),
         arguments: "key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>] [store:<STORE key|STOREDIST key>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "georadius_ro",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -6,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -118,17 +118,17 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N + M log M) for M members in the geohash cells that cover the area, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`GEOSEARCH ... BYRADIUS`" }),
         arguments: "key longitude:double latitude:double radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "georadiusbymember",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -5,
         flags: flags("write denyoom movablekeys"),
         keys: &[
             keys(1, 0, 1, "RO access"),
-            key_behind("STORE", 5, "OW update"),
-            key_behind("STOREDIST", 5, "OW update"),
+            key_after("STORE", 5, "OW update"),
+            key_after("STOREDIST", 5, "OW update"),
         ],
         since: "3.2.0",
         summary: "Find the locations within a radius of a stored location, and optionally store them",
@@ -138,12 +138,12 @@ pub(super) const ROWS: &[Command] = &[
             replaced_by: "`GEOSEARCH ... FROMMEMBER ... BYRADIUS`, or the same with `GEOSEARCHSTORE`",
         }),
         arguments: "key member radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>] [store:<STORE key|STOREDIST key>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "georadiusbymember_ro",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -5,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -155,6 +155,6 @@ pub(super) const ROWS: &[Command] = &[
             replaced_by: "`GEOSEARCH ... FROMMEMBER ... BYRADIUS`",
         }),
         arguments: "key member radius:double unit:<M|KM|FT|MI> [WITHCOORD] [WITHDIST] [WITHHASH] [count:(COUNT count:integer [ANY])] [order:<ASC|DESC>]",
-        ..ROW
+        ..DEFAULTS
     },
 ];

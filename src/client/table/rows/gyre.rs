@@ -1,11 +1,11 @@
 //! What Redis does not have.
 
 use crate::client::commands::{gyre, replicas, siblings};
-use crate::client::seeing;
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, categories, flags, keys};
+use crate::client::monitoring;
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, flags, keys};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Gyre, ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::Gyre, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
@@ -17,28 +17,28 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "gyre|status",
-        run: Run::AtOnce(|cx, _| Ok(gyre::status::status(cx.node))),
+        handler: Handler::Immediate(|cx, _| Ok(gyre::status::status(cx.node))),
         arity: 2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
         summary: "List the nodes of the cluster with their state, addresses and share of the ring",
         complexity: "O(N) for N nodes",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|ring",
-        run: Run::AtOnce(|cx, args| gyre::ring(cx.node, args)),
+        handler: Handler::Immediate(|cx, args| gyre::ring(cx.node, args)),
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
         summary: "List the ring's tokens with their nodes, or the replicas of one key",
         complexity: "O(T) for T tokens; O(1) with KEY",
         arguments: "[KEY key:string]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|replicas",
-        run: Run::Task(|cx, args| Box::pin(replicas::replicas(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(replicas::replicas(cx, args))),
         arity: 3,
         flags: flags("readonly admin noscript"),
         categories: categories("keyspace"),
@@ -48,21 +48,21 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Compare the replicas of a key: state, version, digest, length and expiry on each",
         complexity: "O(R) for R replicas",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|hints",
-        run: Run::AtOnce(|cx, _| Ok(gyre::status::hints(cx.node))),
+        handler: Handler::Immediate(|cx, _| Ok(gyre::status::hints(cx.node))),
         arity: 2,
         flags: flags("admin noscript loading stale"),
         since: "0.2.0",
         summary: "Show the hints that this node holds for other nodes, and the rate of hinted handoff",
         complexity: "O(N) for N nodes",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|hotkeys",
-        run: Run::Task(|cx, args| Box::pin(gyre::hot::hotkeys(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(gyre::hotkeys::hotkeys(cx, args))),
         arity: -2,
         flags: flags("admin noscript"),
         tips: &["nondeterministic_output"],
@@ -70,69 +70,69 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the keys that this node's clients access most often, with their request rates",
         complexity: "O(M) for M keys returned",
         arguments: "[count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|overview",
-        run: Run::Task(|cx, _| Box::pin(seeing::overview::overview(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(monitoring::overview::overview(cx))),
         arity: 2,
         flags: flags("admin noscript no_multi"),
         tips: &["nondeterministic_output"],
-        waits: true,
+        is_latency_exempt: true,
         since: "0.2.0",
         summary: "Report the state, load, command rates, hot keys and slow log of all nodes, as JSON",
         complexity: "O(N) for N nodes",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|all",
-        run: Run::Task(|cx, args| Box::pin(seeing::all(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(monitoring::run_on_all_nodes(cx, args))),
         arity: -4,
         flags: flags("admin noscript no_multi"),
         tips: &["nondeterministic_output"],
-        waits: true,
+        is_latency_exempt: true,
         since: "0.2.0",
         summary: "Run SLOWLOG, LATENCY, CLIENT LIST or ACL LOG on every node, and collect the replies",
         complexity: "O(N) for N nodes",
         arguments: "command subcommand [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|repair",
-        run: Run::AtOnce(|cx, args| gyre::repair(cx.node, args)),
+        handler: Handler::Immediate(|cx, args| gyre::repair(cx.node, args)),
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
         summary: "Start anti-entropy repair, or show its progress",
         complexity: "O(N) for N nodes; the repair continues in the background",
         arguments: "[action:<STATUS|ALL|SLOT slot:integer>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|topology",
-        run: Run::AtOnce(|cx, args| gyre::topology(cx.node, args)),
+        handler: Handler::Immediate(|cx, args| gyre::topology(cx.node, args)),
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "0.2.0",
         summary: "Show or cancel a ring transition, remove or reconfigure a node, or change the replication factor",
         complexity: "O(N) for N nodes; rebalancing continues in the background",
         arguments: "[action:<CANCEL|leave:(LEAVE [node:string] [DEAD])|FACTOR replicas:integer|set:(SET node:string [VNODES vnodes:integer] [RACK rack:string])|RECOVER node:string...>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|backup",
-        run: Run::Task(|cx, args| Box::pin(gyre::backup::backup(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(gyre::backup::backup(cx, args))),
         arity: -2,
         flags: flags("admin noscript no_multi"),
         since: "0.2.0",
         summary: "Create a checkpoint of this node that lasts until the connection closes, or read part of one of its files",
         complexity: "O(F) for F files in the checkpoint",
         arguments: "[piece:(file:string offset:integer)]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|restore",
-        run: Run::Task(|cx, args| Box::pin(gyre::backup::restore(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(gyre::backup::restore(cx, args))),
         arity: 5,
         flags: flags("write admin noscript no_multi"),
         keys: &[keys(2, 0, 1, "RW update")],
@@ -140,22 +140,22 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write a key's rows from a backup to all of its replicas, keeping their original versions",
         complexity: "O(M) for M rows",
         arguments: "key database:integer rows:string",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "gyre|forgotten",
-        run: Run::AtOnce(|cx, _| Ok(gyre::backup::forgotten(cx.node))),
+        handler: Handler::Immediate(|cx, _| Ok(gyre::backup::tombstone_cutoff(cx.node))),
         arity: 2,
         flags: flags("admin noscript"),
         since: "0.2.0",
         summary: "Show the time up to which this node may have purged tombstones; an older backup can revive deleted keys",
         complexity: "O(S) for S slots",
-        ..ROW
+        ..DEFAULTS
     },
     Command { name: "gyre|help", group: Group::Gyre, since: "1.0.0", ..HELP },
     Command {
         name: "vc.get",
-        run: Run::Task(|cx, args| Box::pin(siblings::get(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(siblings::get(cx, args))),
         arity: 2,
         flags: flags("readonly fast"),
         categories: categories("string"),
@@ -164,11 +164,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read all concurrent values (siblings) of a key, and their causal context",
         complexity: "O(N) for N siblings",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "vc.set",
-        run: Run::Task(|cx, args| Box::pin(siblings::set(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(siblings::set(cx, args))),
         arity: -4,
         // A write with a context needs a dot from the key's primary, which a transaction's write set cannot issue.
         flags: flags("write denyoom noscript no_multi"),
@@ -178,11 +178,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write a value that replaces the siblings covered by a causal context, and keeps all others",
         complexity: "O(N) for N siblings",
         arguments: "key context value [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "vc.del",
-        run: Run::Task(|cx, args| Box::pin(siblings::delete(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(siblings::delete(cx, args))),
         arity: 3,
         flags: flags("write noscript no_multi"),
         categories: categories("string"),
@@ -191,6 +191,6 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Delete the siblings covered by a causal context, and keep all others",
         complexity: "O(N) for N siblings",
         arguments: "key context",
-        ..ROW
+        ..DEFAULTS
     },
 ];

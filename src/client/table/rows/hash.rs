@@ -3,16 +3,16 @@
 use crate::client::batch;
 use crate::client::commands::elements;
 use crate::client::lookup;
-use crate::client::table::{self, Command, Deprecation, Group, Run, categories, flags, keys};
+use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Hash, categories: categories("hash"), ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::Hash, categories: categories("hash"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "hset",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -20,12 +20,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write fields of a hash, each with its own version, and report how many are new",
         complexity: "O(M log N) for M fields given, out of N",
         arguments: "key field-value:(field value)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hsetnx",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -33,12 +33,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Add a field to a hash, but never overwrite an existing one",
         complexity: "O(log N) for N fields",
         arguments: "key field value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hmset",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -47,12 +47,12 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(M log N) for M fields given, out of N",
         deprecated: Some(Deprecation { since: "4.0.0", replaced_by: "`HSET`" }),
         arguments: "key field-value:(field value)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hget",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -60,12 +60,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Look up one field; the reply is nil if it is missing",
         complexity: "O(log N) for N fields",
         arguments: "key field",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hmget",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -73,12 +73,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Look up several fields, with nil for each missing one",
         complexity: "O(M log N) for M fields given, out of N",
         arguments: "key field...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hdel",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -86,12 +86,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Drop the named fields, and report how many of them existed",
         complexity: "O(M log N) for M fields given, out of N",
         arguments: "key field...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hexists",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -99,24 +99,24 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Reply 1 if the hash has this field, and 0 otherwise",
         complexity: "O(log N) for N fields",
         arguments: "key field",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hlen",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "2.0.0",
         summary: "Report a hash's field count",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hstrlen",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -124,12 +124,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Report how many bytes one field holds",
         complexity: "O(log N) for N fields",
         arguments: "key field",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hkeys",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -138,12 +138,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List a hash's field names, in unspecified order",
         complexity: "O(N) for N fields",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hvals",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -152,12 +152,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List a hash's contents without the field names, in unspecified order",
         complexity: "O(N) for N fields",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hgetall",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -166,12 +166,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read an entire hash as name-value pairs, in unspecified order",
         complexity: "O(N) for N fields",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hincrby",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
@@ -179,12 +179,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Add a signed integer to a field; during a network partition, the later write wins",
         complexity: "O(log N) for N fields",
         arguments: "key field increment:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hincrbyfloat",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
@@ -192,12 +192,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Add a decimal number to a field; during a network partition, the later write wins",
         complexity: "O(log N) for N fields",
         arguments: "key field increment:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hrandfield",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -206,12 +206,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Sample a hash's fields uniformly; a negative count allows repeats",
         complexity: "O(M log N) for M fields returned, out of N",
         arguments: "key [options:(count:integer [WITHVALUES])]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "hscan",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -220,6 +220,6 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Page through a hash with a cursor; a field that exists throughout appears exactly once",
         complexity: "O(log N + M) per call, for M fields examined, out of N",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
 ];

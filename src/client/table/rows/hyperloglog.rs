@@ -2,17 +2,17 @@
 
 use crate::client::batch;
 use crate::client::commands::{elements, hyperloglog};
-use crate::client::table::{self, Command, Group, Run, categories, flags, keys};
+use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
 
 /// What rows leave out.
-const ROW: Command =
-    Command { group: Group::Hyperloglog, categories: categories("hyperloglog"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::Hyperloglog, categories: categories("hyperloglog"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "pfadd",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -2,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -20,11 +20,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Record elements in a distinct-count sketch; concurrent additions on different nodes merge",
         complexity: "O(M) for M elements given; a change rewrites a sketch of 12 KiB",
         arguments: "key [element...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pfcount",
-        run: Run::Task(|cx, args| Box::pin(hyperloglog::pfcount(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(hyperloglog::pfcount(cx, args))),
         arity: -2,
         flags: flags("readonly"),
         keys: &[keys(1, -1, 1, "RW access")],
@@ -32,11 +32,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Estimate how many distinct elements were recorded in one or more sketches",
         complexity: "O(K) for K keys; each call reads all 12 KiB of every sketch",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pfmerge",
-        run: Run::Task(|cx, args| Box::pin(hyperloglog::pfmerge(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(hyperloglog::pfmerge(cx, args))),
         arity: -2,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access insert"), keys(2, -1, 1, "RO access")],
@@ -44,6 +44,6 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Fold source sketches into the destination, which then counts their union",
         complexity: "O(K) for K keys; each call reads all 12 KiB of every sketch",
         arguments: "destkey:key [sourcekey:key...]",
-        ..ROW
+        ..DEFAULTS
     },
 ];

@@ -1,18 +1,18 @@
 //! Keys of any type.
 
-use crate::client::commands::object::Aspect;
+use crate::client::commands::object::ObjectSubcommand;
 use crate::client::commands::{dump, keys, object, scan, sort, wait};
-use crate::client::hot;
+use crate::client::fast_path;
 use crate::client::table::{
-    self, CONTAINER, Command, Group, HELP, Run, categories, flags, key_anywhere_behind, keys, keys_of_data,
+    self, CONTAINER, Command, Group, HELP, Handler, categories, derived_keys, flags, key_anywhere_after, keys,
 };
 
 /// What rows leave out.
-const ROW: Command = Command { categories: categories("keyspace"), ..table::ROW };
+const DEFAULTS: Command = Command { categories: categories("keyspace"), ..table::DEFAULTS };
 
 const RESTORE: Command = Command {
     name: "restore",
-    run: Run::Task(|cx, args| Box::pin(dump::restore(cx, args))),
+    handler: Handler::Task(|cx, args| Box::pin(dump::restore(cx, args))),
     arity: -4,
     flags: flags("write denyoom"),
     categories: categories("keyspace dangerous"),
@@ -21,14 +21,14 @@ const RESTORE: Command = Command {
     summary: "Load a payload in Redis's DUMP format into a key",
     complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes",
     arguments: "key ttl:integer serialized-value:string [REPLACE] [ABSTTL] [IDLETIME seconds:integer] [FREQ frequency:integer]",
-    ..ROW
+    ..DEFAULTS
 };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "del",
-        run: Run::Task(|cx, args| Box::pin(keys::del(cx, args))),
-        hot: Some(hot::del),
+        handler: Handler::Task(|cx, args| Box::pin(keys::del(cx, args))),
+        fast_path: Some(fast_path::del),
         arity: -2,
         flags: flags("write"),
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
@@ -37,12 +37,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Replace keys with tombstones, atomically, and report how many of them existed",
         complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "unlink",
-        run: Run::Task(|cx, args| Box::pin(keys::del(cx, args))),
-        hot: Some(hot::del),
+        handler: Handler::Task(|cx, args| Box::pin(keys::del(cx, args))),
+        fast_path: Some(fast_path::del),
         arity: -2,
         flags: flags("write fast"),
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
@@ -51,11 +51,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Same as DEL; both free the space later, in the background",
         complexity: "O(1) for one key, whatever it holds; O(K^2) for K keys, which are deleted in one transaction",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "exists",
-        run: Run::Task(|cx, args| Box::pin(keys::count_existing(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::count_existing(cx, args))),
         arity: -2,
         flags: flags("readonly fast"),
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
@@ -64,22 +64,22 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Count how many of the named keys are present",
         complexity: "O(K) for K keys",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "type",
-        run: Run::Task(|cx, args| Box::pin(keys::type_of(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::type_of(cx, args))),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "1.0.0",
         summary: "Name the kind of value in a key: string, hash, list, set, zset, stream or none",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "touch",
-        run: Run::Task(|cx, args| Box::pin(keys::count_existing(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::count_existing(cx, args))),
         arity: -2,
         flags: flags("readonly fast"),
         tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
@@ -88,11 +88,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Same as EXISTS: count how many of the named keys are present",
         complexity: "O(K) for K keys",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "rename",
-        run: Run::Task(|cx, args| Box::pin(keys::rename(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::rename(cx, args))),
         arity: 3,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW update")],
@@ -100,11 +100,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Transfer a value and its expiry to another key name atomically, overwriting that key",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key newkey:key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "renamenx",
-        run: Run::Task(|cx, args| Box::pin(keys::renamenx(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::renamenx(cx, args))),
         arity: 3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "OW insert")],
@@ -112,11 +112,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Like RENAME, but do nothing if the target name is taken",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key newkey:key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "copy",
-        run: Run::Task(|cx, args| Box::pin(keys::copy(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::copy(cx, args))),
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RO access"), keys(2, 0, 1, "OW update")],
@@ -124,24 +124,24 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Duplicate a value and its expiry under another name, optionally in another database",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "source:key destination:key [DB destination-db:integer] [REPLACE]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "move",
-        run: Run::Task(|cx, args| Box::pin(keys::move_to(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(keys::move_to(cx, args))),
         arity: 3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
-        is_alone: true,
+        is_barrier: true,
         since: "1.0.0",
         summary: "Transfer a value and its expiry to the same name in a different database, unless that name is taken",
         complexity: "O(N log N) for a collection of N elements; O(B) for a string of B bytes. The whole value is rewritten",
         arguments: "key db:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "dump",
-        run: Run::Task(|cx, args| Box::pin(dump::dump(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(dump::dump(cx, args))),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -150,7 +150,7 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Export a value in Redis's binary format, for RESTORE on Gyre or Redis",
         complexity: "O(N) for a collection of N elements; O(B) for a string of B bytes",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     RESTORE,
     Command {
@@ -163,17 +163,17 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "randomkey",
-        run: Run::Task(|cx, _| Box::pin(scan::randomkey(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(scan::randomkey(cx))),
         arity: 1,
         flags: flags("readonly"),
         tips: &["request_policy:all_shards", "response_policy:special", "nondeterministic_output"],
         since: "1.0.0",
         summary: "Pick one of the keys that follow a random position on the ring",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "keys",
-        run: Run::Task(|cx, args| Box::pin(scan::keys(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scan::keys(cx, args))),
         arity: 2,
         flags: flags("readonly"),
         categories: categories("keyspace dangerous"),
@@ -182,11 +182,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Search the whole cluster for key names that fit a glob, in a single reply",
         complexity: "O(N) for N keys in the database, or in one slot if the pattern has a literal hash tag",
         arguments: "pattern",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "scan",
-        run: Run::Task(|cx, args| Box::pin(scan::scan(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scan::scan(cx, args))),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output", "request_policy:special", "response_policy:special"],
@@ -194,47 +194,42 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Page through the key names of the whole cluster with a cursor that is valid on every node",
         complexity: "O(M) per call, for M keys examined",
         arguments: "cursor:integer [MATCH pattern] [COUNT count:integer] [TYPE type:string]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sort",
-        run: Run::Task(|cx, args| Box::pin(sort::sort(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(sort::sort(cx, args))),
         arity: -2,
         flags: flags("write denyoom movablekeys"),
         categories: categories("set sortedset list dangerous"),
         keys: &[
             keys(1, 0, 1, "RO access"),
-            keys_of_data("RO access"),
-            key_anywhere_behind("STORE", "OW update"),
+            derived_keys("RO access"),
+            key_anywhere_after("STORE", "OW update"),
         ],
         since: "1.0.0",
         summary: "Order a collection's elements numerically, alphabetically or by other keys, and optionally store them as a list",
         complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA] [STORE destination:key]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sort_ro",
-        run: Run::Task(|cx, args| Box::pin(sort::sort(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(sort::sort(cx, args))),
         arity: -2,
         flags: flags("readonly movablekeys"),
         categories: categories("set sortedset list dangerous"),
-        keys: &[keys(1, 0, 1, "RO access"), keys_of_data("RO access")],
+        keys: &[keys(1, 0, 1, "RO access"), derived_keys("RO access")],
         since: "7.0.0",
         summary: "Like SORT, but without STORE",
         complexity: "O(N log N) for N elements, plus one read per element for BY and for each GET",
         arguments: "key [BY pattern] [LIMIT offset-count:(offset:integer count:integer)] [GET pattern...] [order:<ASC|DESC>] [ALPHA]",
-        ..ROW
+        ..DEFAULTS
     },
-    Command {
-        name: "object",
-        since: "2.2.3",
-        summary: "Show metadata about a key's value",
-        ..CONTAINER
-    },
+    Command { name: "object", since: "2.2.3", summary: "Show metadata about a key's value", ..CONTAINER },
     Command {
         name: "object|encoding",
-        run: Run::Task(|cx, args| Box::pin(object::object(cx, args, Aspect::Encoding))),
+        handler: Handler::Task(|cx, args| Box::pin(object::object(cx, args, ObjectSubcommand::Encoding))),
         arity: 3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -243,11 +238,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Name the representation that Redis would choose for this value",
         complexity: "O(N) for a list of N elements; O(1) for other types",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "object|freq",
-        run: Run::Task(|cx, args| Box::pin(object::object(cx, args, Aspect::Frequency))),
+        handler: Handler::Task(|cx, args| Box::pin(object::object(cx, args, ObjectSubcommand::Frequency))),
         arity: 3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -255,11 +250,11 @@ pub(super) const ROWS: &[Command] = &[
         since: "4.0.0",
         summary: "Reply with an error if the key exists, because Gyre does not expose access frequencies",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "object|idletime",
-        run: Run::Task(|cx, args| Box::pin(object::object(cx, args, Aspect::IdleTime))),
+        handler: Handler::Task(|cx, args| Box::pin(object::object(cx, args, ObjectSubcommand::IdleTime))),
         arity: 3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -267,11 +262,11 @@ pub(super) const ROWS: &[Command] = &[
         since: "2.2.3",
         summary: "Show how many seconds ago a key was last written; reads do not reset this time",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "object|refcount",
-        run: Run::Task(|cx, args| Box::pin(object::object(cx, args, Aspect::References))),
+        handler: Handler::Task(|cx, args| Box::pin(object::object(cx, args, ObjectSubcommand::References))),
         arity: 3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -279,32 +274,32 @@ pub(super) const ROWS: &[Command] = &[
         since: "2.2.3",
         summary: "Reply 1 if the key exists, because values are never shared",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command { name: "object|help", categories: categories("keyspace"), since: "6.2.0", ..HELP },
     Command {
         name: "wait",
-        run: Run::Task(|cx, args| Box::pin(wait::wait(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(wait::wait(cx, args))),
         arity: 3,
         categories: categories("connection"),
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        waits: true,
+        is_latency_exempt: true,
         since: "3.0.0",
         summary: "Block until this connection's earlier writes have reached a number of nodes",
         arguments: "numreplicas:integer timeout:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "waitaof",
-        run: Run::Task(|cx, args| Box::pin(wait::waitaof(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(wait::waitaof(cx, args))),
         arity: 4,
         flags: flags("noscript"),
         categories: categories("connection"),
         tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        waits: true,
+        is_latency_exempt: true,
         since: "7.2.0",
         summary: "Block until this connection's earlier writes are on disk on a number of nodes",
         arguments: "numlocal:integer numreplicas:integer timeout:integer",
-        ..ROW
+        ..DEFAULTS
     },
 ];

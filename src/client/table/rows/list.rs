@@ -3,16 +3,18 @@
 use crate::client::batch;
 use crate::client::commands::{blocking, elements};
 use crate::client::lookup;
-use crate::client::table::{self, Command, Deprecation, Group, Run, categories, counted_keys, flags, keys};
+use crate::client::table::{
+    self, Command, Deprecation, Group, Handler, categories, counted_keys, flags, keys,
+};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::List, categories: categories("list"), ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::List, categories: categories("list"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "lpush",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -20,12 +22,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Insert values at the head of a list, and report its new length",
         complexity: "O(M log N) for M elements given and a list of N",
         arguments: "key element...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "rpush",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -33,12 +35,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Insert values at the tail of a list, and report its new length",
         complexity: "O(M log N) for M elements given and a list of N",
         arguments: "key element...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lpushx",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -46,12 +48,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Like LPUSH, but never create the key",
         complexity: "O(M log N) for M elements given and a list of N",
         arguments: "key element...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "rpushx",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -59,12 +61,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Like RPUSH, but never create the key",
         complexity: "O(M log N) for M elements given and a list of N",
         arguments: "key element...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lpop",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
@@ -72,12 +74,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Take one value, or up to count, off the head of a list",
         complexity: "O(M log N) for M elements removed, out of N",
         arguments: "key [count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "rpop",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
@@ -85,24 +87,24 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Take one value, or up to count, off the tail of a list",
         complexity: "O(M log N) for M elements removed, out of N",
         arguments: "key [count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "llen",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "1.0.0",
         summary: "Report a list's element count",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lindex",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 3,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -110,12 +112,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read the value at one position; negative positions count from the tail",
         complexity: "O(log N) for N elements",
         arguments: "key index:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lrange",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -123,12 +125,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read the values between two positions, inclusive; negative positions count from the tail",
         complexity: "O(log N + M) for M elements returned, out of N",
         arguments: "key start:integer stop:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lset",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -136,12 +138,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Overwrite one existing position of a list",
         complexity: "O(log N) for N elements",
         arguments: "key index:integer element",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "linsert",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -149,12 +151,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Search a list for a pivot value, and add a new value next to its first occurrence",
         complexity: "O(N) for N elements",
         arguments: "key where:<BEFORE|AFTER> pivot element",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lrem",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -162,12 +164,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Delete occurrences of a value: all, or up to count from the head or the tail",
         complexity: "O(N + M log N) for M elements removed, out of N",
         arguments: "key count:integer element",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "ltrim",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -175,12 +177,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Discard everything in a list outside two positions",
         complexity: "O(M log N) for M elements removed, out of N",
         arguments: "key start:integer stop:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lpos",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -188,11 +190,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Search a list for a value, and report where it occurs",
         complexity: "O(N) for N elements, or for at most MAXLEN of them",
         arguments: "key element [RANK rank:integer] [COUNT num-matches:integer] [MAXLEN len:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lmove",
-        run: Run::Task(|cx, args| Box::pin(elements::lmove(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::lmove(cx, args))),
         arity: 5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
@@ -200,11 +202,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Transfer one value atomically from either end of the source list to either end of the destination",
         complexity: "O(log N) for N elements in the longer list",
         arguments: "source:key destination:key wherefrom:<LEFT|RIGHT> whereto:<LEFT|RIGHT>",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "rpoplpush",
-        run: Run::Task(|cx, args| Box::pin(elements::rpoplpush(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::rpoplpush(cx, args))),
         arity: 3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
@@ -213,11 +215,11 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N) for N elements in the longer list",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`LMOVE ... RIGHT LEFT`" }),
         arguments: "source:key destination:key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lmpop",
-        run: Run::Task(|cx, args| Box::pin(elements::mpop(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::mpop(cx, args))),
         arity: -4,
         flags: flags("write movablekeys"),
         keys: &[counted_keys(1, "RW access delete")],
@@ -225,75 +227,75 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Try several lists in order, and take up to count values off one end of the first that has any",
         complexity: "O(K + M log N) for K keys and M elements removed, out of N",
         arguments: "numkeys:integer key... where:<LEFT|RIGHT> [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "blpop",
-        run: Run::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
         arity: -3,
         flags: flags("write noscript blocking"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        waits: true,
-        is_alone: true,
+        is_latency_exempt: true,
+        is_barrier: true,
         since: "2.0.0",
         summary: "Like LPOP on the first non-empty list; if all are empty, wait for a push through any node",
         complexity: "O(K + log N) for K keys and a list of N elements",
         arguments: "key... timeout:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "brpop",
-        run: Run::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
         arity: -3,
         flags: flags("write noscript blocking"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        waits: true,
-        is_alone: true,
+        is_latency_exempt: true,
+        is_barrier: true,
         since: "2.0.0",
         summary: "Like RPOP on the first non-empty list; if all are empty, wait for a push through any node",
         complexity: "O(K + log N) for K keys and a list of N elements",
         arguments: "key... timeout:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "blmove",
-        run: Run::Task(|cx, args| Box::pin(blocking::lmove(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::lmove(cx, args))),
         arity: 6,
         flags: flags("write denyoom noscript blocking"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
-        waits: true,
+        is_latency_exempt: true,
         since: "6.2.0",
         summary: "Like LMOVE, but wait up to a timeout while the source is empty",
         complexity: "O(log N) for N elements in the longer list",
         arguments: "source:key destination:key wherefrom:<LEFT|RIGHT> whereto:<LEFT|RIGHT> timeout:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "brpoplpush",
-        run: Run::Task(|cx, args| Box::pin(blocking::lmove(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::lmove(cx, args))),
         arity: 4,
         flags: flags("write denyoom noscript blocking"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
-        waits: true,
+        is_latency_exempt: true,
         since: "2.2.0",
         summary: "Like RPOPLPUSH, but wait up to a timeout while the source is empty",
         complexity: "O(log N) for N elements in the longer list",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`BLMOVE ... RIGHT LEFT`" }),
         arguments: "source:key destination:key timeout:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "blmpop",
-        run: Run::Task(|cx, args| Box::pin(blocking::pop_many(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::pop_many(cx, args))),
         arity: -5,
         flags: flags("write blocking movablekeys"),
         keys: &[counted_keys(2, "RW access delete")],
-        waits: true,
-        is_alone: true,
+        is_latency_exempt: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Like LMPOP, but wait up to a timeout while all of the lists are empty",
         complexity: "O(K + M log N) for K keys and M elements removed, out of N",
         arguments: "timeout:double numkeys:integer key... where:<LEFT|RIGHT> [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
 ];

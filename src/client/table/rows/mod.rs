@@ -1,6 +1,6 @@
 //! The rows of the command table, by chapter.
 //!
-//! Names, arity, flags, categories, tips and key positions are those of Redis 7.2, so that clients which read `COMMAND`
+//! Names, arity, flags, categories, tips and key positions are those of Redis 7.2, so that clients which read `COMMAND_REQUEST`
 //! see what they know. Argument notation: [`super::syntax`].
 
 mod acl;
@@ -8,6 +8,7 @@ mod bitmap;
 mod cluster;
 mod command;
 mod connection;
+mod diagnostics;
 mod expiry;
 mod geo;
 mod gyre;
@@ -15,7 +16,6 @@ mod hash;
 mod hyperloglog;
 mod keys;
 mod list;
-mod observe;
 mod pubsub;
 mod scripting;
 mod server;
@@ -28,12 +28,12 @@ mod transactions;
 use crate::client::table::Command;
 
 /// All rows. Subcommands stand behind their container.
-pub(super) const CHAPTERS: [&[Command]; 21] = [
+pub(super) const SECTIONS: [&[Command]; 21] = [
     connection::ROWS,
     pubsub::ROWS,
     server::ROWS,
     acl::ROWS,
-    observe::ROWS,
+    diagnostics::ROWS,
     command::ROWS,
     keys::ROWS,
     expiry::ROWS,

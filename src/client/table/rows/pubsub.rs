@@ -1,20 +1,21 @@
 //! Publish and subscribe.
 
-use gyre_cluster::channels::Kind;
+use gyre_cluster::pubsub::SubscriptionKind;
 
 use crate::client::commands::pubsub;
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, flags, keys};
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, flags, keys};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::PubSub, flags: flags("pubsub loading stale"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::PubSub, flags: flags("pubsub loading stale"), ..table::DEFAULTS };
 
 /// What those leave out that change subscriptions.
-const SUBSCRIBE: Command = Command { arity: -2, flags: flags("pubsub noscript loading stale"), ..ROW };
+const SUBSCRIBE: Command = Command { arity: -2, flags: flags("pubsub noscript loading stale"), ..DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "subscribe",
-        run: Run::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, Kind::Channel))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Channel))),
         since: "2.0.0",
         summary: "Start receiving what any client of the cluster publishes on these channels",
         complexity: "O(M) for M channels",
@@ -23,7 +24,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "unsubscribe",
-        run: Run::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, Kind::Channel))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Channel))),
         arity: -1,
         since: "2.0.0",
         summary: "Cancel the named SUBSCRIBE subscriptions, or all of them",
@@ -33,7 +34,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "psubscribe",
-        run: Run::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, Kind::Pattern))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Pattern))),
         since: "2.0.0",
         summary: "Like SUBSCRIBE, for every channel whose name fits a glob",
         complexity: "O(M) for M patterns",
@@ -42,7 +43,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "punsubscribe",
-        run: Run::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, Kind::Pattern))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Pattern))),
         arity: -1,
         since: "2.0.0",
         summary: "Cancel the named PSUBSCRIBE subscriptions, or all of them",
@@ -52,15 +53,15 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "publish",
-        run: Run::Task(|cx, args| Box::pin(pubsub::publish(cx, args, Kind::Channel))),
-        hot: Some(|request| pubsub::publish_now(request, Kind::Channel)),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::publish(cx, args, SubscriptionKind::Channel))),
+        fast_path: Some(|request| pubsub::publish_now(request, SubscriptionKind::Channel)),
         arity: 3,
         flags: flags("pubsub loading stale fast"),
         since: "2.0.0",
         summary: "Deliver a payload to a channel's subscribers on all nodes, and report how many there are",
         complexity: "O(S + P) for S subscribers of the channel and P patterns in the cluster",
         arguments: "channel message",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pubsub",
@@ -71,59 +72,59 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "pubsub|channels",
-        run: Run::Task(|cx, args| Box::pin(pubsub::channels(cx, args, Kind::Channel))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::channels(cx, args, SubscriptionKind::Channel))),
         arity: -2,
         since: "2.8.0",
         summary: "Name the channels that have a subscriber on any node, optionally filtered by a glob",
         complexity: "O(N) for N channels in the cluster",
         arguments: "[pattern]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pubsub|numpat",
-        run: Run::AtOnce(|cx, _| Ok(pubsub::numpat(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(pubsub::numpat(cx))),
         arity: 2,
         since: "2.8.0",
         summary: "Report how many distinct patterns the cluster's clients subscribe to",
         complexity: "O(P) for P patterns in the cluster",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pubsub|numsub",
-        run: Run::Task(|cx, args| Box::pin(pubsub::numsub(cx, args, Kind::Channel))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::numsub(cx, args, SubscriptionKind::Channel))),
         arity: -2,
         since: "2.8.0",
         summary: "For each named channel, report how many clients of the cluster subscribe to it",
         complexity: "O(M) for M channels",
         arguments: "[channel...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pubsub|shardchannels",
-        run: Run::Task(|cx, args| Box::pin(pubsub::channels(cx, args, Kind::Shard))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::channels(cx, args, SubscriptionKind::Shard))),
         arity: -2,
         since: "7.0.0",
         summary: "Like PUBSUB CHANNELS, for SSUBSCRIBE subscriptions",
         complexity: "O(N) for N shard channels in the cluster",
         arguments: "[pattern]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "pubsub|shardnumsub",
-        run: Run::Task(|cx, args| Box::pin(pubsub::numsub(cx, args, Kind::Shard))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::numsub(cx, args, SubscriptionKind::Shard))),
         arity: -2,
         since: "7.0.0",
         summary: "Like PUBSUB NUMSUB, for SSUBSCRIBE subscriptions",
         complexity: "O(M) for M shard channels",
         arguments: "[shardchannel...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command { name: "pubsub|help", group: Group::PubSub, since: "6.2.0", ..HELP },
     Command {
         name: "ssubscribe",
-        run: Run::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, Kind::Shard))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::subscribe(cx, args, SubscriptionKind::Shard))),
         keys: &[keys(1, -1, 1, "not_key")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Start receiving what SPUBLISH sends; any node accepts any shard channel",
         complexity: "O(M) for M shard channels",
@@ -132,10 +133,10 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "sunsubscribe",
-        run: Run::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, Kind::Shard))),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::unsubscribe(cx, args, SubscriptionKind::Shard))),
         arity: -1,
         keys: &[keys(1, -1, 1, "not_key")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Cancel the named SSUBSCRIBE subscriptions, or all of them",
         complexity: "O(M) for M shard channels",
@@ -144,16 +145,16 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "spublish",
-        run: Run::Task(|cx, args| Box::pin(pubsub::publish(cx, args, Kind::Shard))),
-        hot: Some(|request| pubsub::publish_now(request, Kind::Shard)),
+        handler: Handler::Task(|cx, args| Box::pin(pubsub::publish(cx, args, SubscriptionKind::Shard))),
+        fast_path: Some(|request| pubsub::publish_now(request, SubscriptionKind::Shard)),
         arity: 3,
         flags: flags("pubsub loading stale fast"),
         keys: &[keys(1, 0, 1, "not_key")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Deliver a payload to the SSUBSCRIBE clients on all nodes, and report how many there are",
         complexity: "O(S) for S subscribers of the shard channel",
         arguments: "shardchannel message",
-        ..ROW
+        ..DEFAULTS
     },
 ];

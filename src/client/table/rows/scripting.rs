@@ -1,89 +1,90 @@
 //! Scripts and functions.
 
 use crate::client::commands::{functions, scripting};
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, categories, counted_keys, flags};
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, counted_keys, flags};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Scripting, categories: categories("scripting"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::Scripting, categories: categories("scripting"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "eval",
-        run: Run::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
         arity: -3,
         flags: flags("noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RW access update")],
-        is_alone: true,
+        is_barrier: true,
         since: "2.6.0",
         summary: "Run Lua source code as one transaction, on any keys",
         complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "evalsha",
-        run: Run::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
         arity: -3,
         flags: flags("noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RW access update")],
-        is_alone: true,
+        is_barrier: true,
         since: "2.6.0",
         summary: "Like EVAL, for a known script that is identified by its SHA-1",
         complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "eval_ro",
-        run: Run::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
         arity: -3,
         flags: flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RO access")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Like EVAL, but reject any write that the script attempts",
         complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "script numkeys [key...] [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "evalsha_ro",
-        run: Run::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::eval(cx, args))),
         arity: -3,
         flags: flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RO access")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Like EVALSHA, but reject any write that the script attempts",
         complexity: "That of the script and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "sha1 numkeys [key...] [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "fcall",
-        run: Run::Task(|cx, args| Box::pin(functions::fcall(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(functions::fcall(cx, args))),
         arity: -3,
         flags: flags("noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RW access update")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Run Lua code from a loaded library as one transaction, on any keys",
         complexity: "That of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "fcall_ro",
-        run: Run::Task(|cx, args| Box::pin(functions::fcall(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(functions::fcall(cx, args))),
         arity: -3,
         flags: flags("readonly noscript stale skip_monitor no_mandatory_keys movablekeys"),
         keys: &[counted_keys(2, "RO access")],
-        is_alone: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Like FCALL, but only for functions that have the no-writes flag",
         complexity: "That of the function and its commands, plus O(K^2) for K keys; conflicts cause retries",
         arguments: "function numkeys [key...] [arg...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function",
@@ -94,7 +95,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "function|load",
-        run: Run::Task(|cx, args| Box::pin(functions::load(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(functions::load(cx, args))),
         arity: -3,
         flags: flags("write denyoom noscript"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
@@ -102,11 +103,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Install a Lua library on all nodes, or replace one",
         complexity: "O(B) for B bytes of source code, plus the time to run the library's top level",
         arguments: "[REPLACE] function-code",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function|delete",
-        run: Run::Task(|cx, args| Box::pin(functions::delete(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(functions::delete(cx, args))),
         arity: 3,
         flags: flags("write noscript"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
@@ -114,22 +115,22 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Uninstall one Lua library from all nodes",
         complexity: "O(log N) for N libraries",
         arguments: "library-name",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function|flush",
-        run: Run::Task(|cx, args| Box::pin(functions::flush(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(functions::flush(cx, args))),
         arity: -2,
         flags: flags("write noscript"),
         tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
         since: "7.0.0",
         summary: "Uninstall every Lua library from all nodes",
         arguments: "[flush-type:<ASYNC|SYNC>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function|list",
-        run: Run::Task(|cx, args| Box::pin(functions::list(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(functions::list(cx, args))),
         arity: -2,
         flags: flags("noscript"),
         tips: &["nondeterministic_output_order"],
@@ -137,29 +138,29 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Show the installed libraries and what each registers, optionally with the source code",
         complexity: "O(N) for N functions",
         arguments: "[LIBRARYNAME library-name-pattern] [WITHCODE]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function|stats",
-        run: Run::Task(|cx, _| Box::pin(functions::stats(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(functions::stats(cx))),
         arity: 2,
         flags: flags("noscript allow_busy"),
         tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
         since: "7.0.0",
         summary: "Show the longest-running script in the cluster, and count the libraries and functions",
         complexity: "O(N + L) for N nodes and L libraries",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function|kill",
-        run: Run::Task(|cx, _| Box::pin(scripting::kill(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(scripting::kill(cx))),
         arity: 2,
         flags: flags("noscript allow_busy"),
         tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
         since: "7.0.0",
         summary: "Same as SCRIPT KILL",
         complexity: "O(N) for N nodes",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "function|help",
@@ -177,7 +178,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "script|load",
-        run: Run::Task(|cx, args| Box::pin(scripting::load(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::load(cx, args))),
         arity: 3,
         flags: flags("noscript stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
@@ -185,11 +186,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Make a script available to EVALSHA on all nodes, and reply with its SHA-1",
         complexity: "O(B) for B bytes of source code",
         arguments: "script",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "script|exists",
-        run: Run::Task(|cx, args| Box::pin(scripting::exists(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::exists(cx, args))),
         arity: -3,
         flags: flags("noscript"),
         tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
@@ -197,29 +198,29 @@ pub(super) const ROWS: &[Command] = &[
         summary: "For each SHA-1, reply 1 if EVALSHA would find it, and 0 otherwise",
         complexity: "O(M) for M hashes",
         arguments: "sha1...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "script|flush",
-        run: Run::Task(|cx, args| Box::pin(scripting::flush(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(scripting::flush(cx, args))),
         arity: -2,
         flags: flags("noscript"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.6.0",
         summary: "Unload every script on all nodes",
         arguments: "[flush-type:<ASYNC|SYNC>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "script|kill",
-        run: Run::Task(|cx, _| Box::pin(scripting::kill(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(scripting::kill(cx))),
         arity: 2,
         flags: flags("noscript allow_busy"),
         tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
         since: "2.6.0",
         summary: "Abort all running scripts and functions in the cluster, and discard their writes",
         complexity: "O(N) for N nodes",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "script|help",

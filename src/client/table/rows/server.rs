@@ -1,15 +1,15 @@
 //! Operating a server.
 
 use crate::client::commands::{config, flush, info, server};
-use crate::client::table::{self, CONTAINER, Command, Group, HELP, Run, categories, flags};
+use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, flags};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Server, ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::Server, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "info",
-        run: Run::Task(|cx, args| Box::pin(info::info(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(info::info(cx, args))),
         arity: -1,
         flags: flags("loading stale"),
         categories: categories("dangerous"),
@@ -17,7 +17,7 @@ pub(super) const ROWS: &[Command] = &[
         since: "1.0.0",
         summary: "Report this node's state and counters by section; the keyspace section covers the whole cluster",
         arguments: "[section...]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "config",
@@ -28,18 +28,18 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "config|get",
-        run: Run::AtOnce(|cx, args| Ok(config::get(&cx.node.config.load(), args))),
+        handler: Handler::Immediate(|cx, args| Ok(config::get(&cx.node.config.load(), args))),
         arity: -3,
         flags: flags("admin noscript loading stale"),
         since: "2.0.0",
         summary: "Show the settings of this node whose names fit any of the globs",
         complexity: "O(M * S) for M patterns and S settings",
         arguments: "parameter...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "config|set",
-        run: Run::AtOnce(|cx, args| config::set(&cx.node.config, &cx.node.tls, args)),
+        handler: Handler::Immediate(|cx, args| config::set(&cx.node.config, &cx.node.tls, args)),
         arity: -4,
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
@@ -47,32 +47,32 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Change settings at runtime, on this node only",
         complexity: "O(M) for M settings given",
         arguments: "setting:(parameter value)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "config|resetstat",
-        run: Run::AtOnce(|cx, _| Ok(config::resetstat(cx))),
+        handler: Handler::Immediate(|cx, _| Ok(config::resetstat(cx))),
         arity: 2,
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.0.0",
         summary: "Restart this node's INFO counters from zero",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "config|rewrite",
-        run: Run::AtOnce(|cx, _| config::rewrite(&cx.node.config.load())),
+        handler: Handler::Immediate(|cx, _| config::rewrite(&cx.node.config.load())),
         arity: 2,
         flags: flags("admin noscript loading stale"),
         tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
         since: "2.8.0",
         summary: "Save this node's current settings to its config file",
-        ..ROW
+        ..DEFAULTS
     },
     Command { name: "config|help", group: Group::Server, since: "5.0.0", ..HELP },
     Command {
         name: "dbsize",
-        run: Run::Task(|cx, _| Box::pin(flush::dbsize(cx))),
+        handler: Handler::Task(|cx, _| Box::pin(flush::dbsize(cx))),
         arity: 1,
         flags: flags("readonly fast"),
         categories: categories("keyspace"),
@@ -80,21 +80,21 @@ pub(super) const ROWS: &[Command] = &[
         since: "1.0.0",
         summary: "Report how many keys this database has in the whole cluster",
         complexity: "O(N) for N nodes, which maintain their key counts in advance",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "time",
-        run: Run::AtOnce(|_, _| Ok(server::time())),
+        handler: Handler::Immediate(|_, _| Ok(server::time())),
         arity: 1,
         flags: flags("loading stale fast"),
         tips: &["nondeterministic_output"],
         since: "2.6.0",
         summary: "Read this node's wall clock, as Unix seconds and microseconds",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "flushall",
-        run: Run::Task(|cx, args| Box::pin(flush::flushall(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(flush::flushall(cx, args))),
         arity: -1,
         flags: flags("write"),
         categories: categories("keyspace dangerous"),
@@ -103,11 +103,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Empty every database on all nodes by recording a flush version",
         complexity: "O(1) in the number of keys; compaction frees their space later",
         arguments: "[flush-type:<ASYNC|SYNC>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "flushdb",
-        run: Run::Task(|cx, args| Box::pin(flush::flushdb(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(flush::flushdb(cx, args))),
         arity: -1,
         flags: flags("write"),
         categories: categories("keyspace dangerous"),
@@ -116,16 +116,16 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Empty the selected database on all nodes by recording a flush version",
         complexity: "O(1) in the number of keys; compaction frees their space later",
         arguments: "[flush-type:<ASYNC|SYNC>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "debug",
-        run: Run::AtOnce(|_, _| server::debug()),
+        handler: Handler::Immediate(|_, _| server::debug()),
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
         summary: "Reply with an error, because Gyre supports none of these subcommands",
         arguments: "subcommand [argument...]",
-        ..ROW
+        ..DEFAULTS
     },
 ];

@@ -3,16 +3,16 @@
 use crate::client::batch;
 use crate::client::commands::elements;
 use crate::client::lookup;
-use crate::client::table::{self, Command, Group, Run, categories, counted_keys, flags, keys};
+use crate::client::table::{self, Command, Group, Handler, categories, counted_keys, flags, keys};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Set, categories: categories("set"), ..table::ROW };
+const DEFAULTS: Command = Command { group: Group::Set, categories: categories("set"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "sadd",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -20,12 +20,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Put values into a set, and report how many are new",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key member...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "srem",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -33,12 +33,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Take values out of a set, and report how many were present",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key member...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sismember",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
@@ -46,12 +46,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Reply 1 if the set contains this value, and 0 otherwise",
         complexity: "O(log N) for N members",
         arguments: "key member",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "smismember",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -59,24 +59,24 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Like SISMEMBER, for several values at once",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key member...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "scard",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "1.0.0",
         summary: "Report a set's size",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "smembers",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -85,12 +85,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read an entire set, in unspecified order",
         complexity: "O(N) for N members",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "spop",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -2,
         flags: flags("write fast"),
         tips: &["nondeterministic_output"],
@@ -99,12 +99,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Draw one member, or up to count, uniformly, and take them out of the set",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key [count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "srandmember",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -113,11 +113,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Sample a set uniformly without changing it; a negative count allows repeats",
         complexity: "O(M log N) for M members returned, out of N",
         arguments: "key [count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "smove",
-        run: Run::Task(|cx, args| Box::pin(elements::smove(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::smove(cx, args))),
         arity: 4,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete"), keys(2, 0, 1, "RW insert")],
@@ -125,12 +125,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Take a value out of the source and put it into the destination, atomically",
         complexity: "O(log N) for N members in the larger set",
         arguments: "source:key destination:key member",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sscan",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -139,11 +139,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Page through a set with a cursor; a member that exists throughout appears exactly once",
         complexity: "O(log N + M) per call, for M members examined, out of N",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sinter",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -152,11 +152,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the members that all of the sets have in common",
         complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sinterstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update"), keys(2, -1, 1, "RO access")],
@@ -164,11 +164,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run SINTER, and overwrite the destination key with the outcome",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sintercard",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
@@ -176,11 +176,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Count the members that all of the sets have in common, up to LIMIT",
         complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sunion",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -189,11 +189,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the members that occur in at least one of the sets",
         complexity: "O(N log N) for N members in all keys",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sunionstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
@@ -201,11 +201,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run SUNION, and overwrite the destination key with the outcome",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sdiff",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output_order"],
@@ -214,11 +214,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the members of the first set that occur in none of the others",
         complexity: "O(N log N) for N members in all keys",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "sdiffstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, -1, 1, "RO access")],
@@ -226,6 +226,6 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run SDIFF, and overwrite the destination key with the outcome",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key key...",
-        ..ROW
+        ..DEFAULTS
     },
 ];

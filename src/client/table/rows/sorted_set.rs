@@ -3,16 +3,19 @@
 use crate::client::batch;
 use crate::client::commands::{blocking, elements};
 use crate::client::lookup;
-use crate::client::table::{self, Command, Deprecation, Group, Run, categories, counted_keys, flags, keys};
+use crate::client::table::{
+    self, Command, Deprecation, Group, Handler, categories, counted_keys, flags, keys,
+};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::SortedSet, categories: categories("sortedset"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::SortedSet, categories: categories("sortedset"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "zadd",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -20,12 +23,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Assign scores to members, inserting those that are new; flags make the write conditional",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key [condition:<NX|XX>] [comparison:<GT|LT>] [CH] [INCR] score-member:(score:double member)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zincrby",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
@@ -33,12 +36,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Add a number to one member's score; during a network partition, the later write wins",
         complexity: "O(log N) for N members",
         arguments: "key increment:integer member",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrem",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -46,12 +49,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Drop the named members, and report how many were present",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key member...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zscore",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -59,12 +62,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Look up one member's score; the reply is nil if it is missing",
         complexity: "O(log N) for N members",
         arguments: "key member",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zmscore",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -72,24 +75,24 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Like ZSCORE, for several members at once",
         complexity: "O(M log N) for M members given, out of N",
         arguments: "key member...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zcard",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "1.2.0",
         summary: "Report a sorted set's size",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zcount",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 4,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -97,12 +100,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Report how many scores lie between min and max",
         complexity: "O(log N) for N members",
         arguments: "key min:double max:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zlexcount",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 4,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -110,12 +113,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Report how many member names lie between min and max; all scores must be equal",
         complexity: "O(log N) for N members",
         arguments: "key min max",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrank",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -123,12 +126,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Report how many members sort before this one",
         complexity: "O(log N) for N members",
         arguments: "key member [WITHSCORE]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrevrank",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -136,12 +139,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Report how many members sort after this one",
         complexity: "O(log N) for N members",
         arguments: "key member [WITHSCORE]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrange",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -149,12 +152,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read a slice of a sorted set, bounded by rank, score or name, in either direction",
         complexity: "O(log N + M) for M members returned, out of N",
         arguments: "key start stop [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)] [WITHSCORES]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrevrange",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -163,12 +166,12 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... REV`" }),
         arguments: "key start:integer stop:integer [WITHSCORES]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrangebyscore",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -177,12 +180,12 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYSCORE`" }),
         arguments: "key min:double max:double [WITHSCORES] [LIMIT offset-count:(offset:integer count:integer)]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrevrangebyscore",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -191,12 +194,12 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYSCORE REV`" }),
         arguments: "key max:double min:double [WITHSCORES] [LIMIT offset-count:(offset:integer count:integer)]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrangebylex",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -205,12 +208,12 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYLEX`" }),
         arguments: "key min max [LIMIT offset-count:(offset:integer count:integer)]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrevrangebylex",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -219,12 +222,12 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(log N + M) for M members returned, out of N",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`ZRANGE ... BYLEX REV`" }),
         arguments: "key max min [LIMIT offset-count:(offset:integer count:integer)]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zremrangebyrank",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -232,12 +235,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Delete the slice between two ranks, and report its size",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key start:integer stop:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zremrangebyscore",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -245,12 +248,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Delete the slice between two scores, and report its size",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key min:double max:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zremrangebylex",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: 4,
         flags: flags("write"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -258,12 +261,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Delete the slice between two names, and report its size; all scores must be equal",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key min max",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zpopmin",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
@@ -271,12 +274,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Take one member, or up to count, off the low end of a sorted set",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key [count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zpopmax",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
@@ -284,11 +287,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Take one member, or up to count, off the high end of a sorted set",
         complexity: "O(M log N) for M members removed, out of N",
         arguments: "key [count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zmpop",
-        run: Run::Task(|cx, args| Box::pin(elements::mpop(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::mpop(cx, args))),
         arity: -4,
         flags: flags("write movablekeys"),
         keys: &[counted_keys(1, "RW access delete")],
@@ -296,12 +299,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Try several sorted sets in order, and take up to count members off one end of the first that has any",
         complexity: "O(K + M log N) for K keys and M members removed, out of N",
         arguments: "numkeys:integer key... where:<MIN|MAX> [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrandmember",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -2,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -310,12 +313,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Sample a sorted set uniformly without changing it; a negative count allows repeats",
         complexity: "O(M log N) for M members returned, out of N",
         arguments: "key [options:(count:integer [WITHSCORES])]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zscan",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -324,11 +327,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Page through a sorted set with a cursor; a member that exists throughout appears exactly once",
         complexity: "O(log N + M) per call, for M members examined, out of N",
         arguments: "key cursor:integer [MATCH pattern] [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zrangestore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -5,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update"), keys(2, 0, 1, "RO access")],
@@ -336,11 +339,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run ZRANGE, and overwrite the destination key with the slice",
         complexity: "O(log N + M log M) for N members in the source, and M members stored or overwritten",
         arguments: "dst:key src:key min max [sortby:<BYSCORE|BYLEX>] [REV] [LIMIT offset-count:(offset:integer count:integer)]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zunion",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
@@ -348,11 +351,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the members that occur in at least one key, with their scores weighted and aggregated",
         complexity: "O(N log N) for N members in all keys",
         arguments: "numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zunionstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -4,
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
@@ -360,11 +363,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run ZUNION, and overwrite the destination key with the outcome",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zinter",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
@@ -372,11 +375,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the members that all keys have in common, with their scores weighted and aggregated",
         complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
         arguments: "numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>] [WITHSCORES]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zinterstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -4,
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
@@ -384,11 +387,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run ZINTER, and overwrite the destination key with the outcome",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key numkeys:integer key... [WEIGHTS weight:integer...] [AGGREGATE aggregate:<SUM|MIN|MAX>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zintercard",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
@@ -396,11 +399,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Count the members that all keys have in common, up to LIMIT",
         complexity: "O(K * M log N) for K keys, with M members in the smallest and N in the largest",
         arguments: "numkeys:integer key... [LIMIT limit:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zdiff",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -3,
         flags: flags("readonly movablekeys"),
         keys: &[counted_keys(1, "RO access")],
@@ -408,11 +411,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "List the members of the first key that occur in none of the others, in score order",
         complexity: "O(N log N) for N members in all keys",
         arguments: "numkeys:integer key... [WITHSCORES]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "zdiffstore",
-        run: Run::Task(|cx, args| Box::pin(elements::combine(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(elements::combine(cx, args))),
         arity: -4,
         flags: flags("write denyoom movablekeys"),
         keys: &[keys(1, 0, 1, "OW update"), counted_keys(2, "RO access")],
@@ -420,48 +423,48 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Run ZDIFF, and overwrite the destination key with the outcome",
         complexity: "O(N log N) for N members in all keys, including the destination",
         arguments: "destination:key numkeys:integer key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "bzpopmin",
-        run: Run::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
         arity: -3,
         flags: flags("write noscript blocking fast"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        waits: true,
-        is_alone: true,
+        is_latency_exempt: true,
+        is_barrier: true,
         since: "5.0.0",
         summary: "Like ZPOPMIN on the first non-empty key; if all are empty, wait for a write through any node",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
         arguments: "key... timeout:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "bzpopmax",
-        run: Run::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::pop(cx, args))),
         arity: -3,
         flags: flags("write noscript blocking fast"),
         keys: &[keys(1, -2, 1, "RW access delete")],
-        waits: true,
-        is_alone: true,
+        is_latency_exempt: true,
+        is_barrier: true,
         since: "5.0.0",
         summary: "Like ZPOPMAX on the first non-empty key; if all are empty, wait for a write through any node",
         complexity: "O(K + log N) for K keys and a sorted set of N members",
         arguments: "key... timeout:double",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "bzmpop",
-        run: Run::Task(|cx, args| Box::pin(blocking::pop_many(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(blocking::pop_many(cx, args))),
         arity: -5,
         flags: flags("write blocking movablekeys"),
         keys: &[counted_keys(2, "RW access delete")],
-        waits: true,
-        is_alone: true,
+        is_latency_exempt: true,
+        is_barrier: true,
         since: "7.0.0",
         summary: "Like ZMPOP, but wait up to a timeout while all of the keys are empty",
         complexity: "O(K + M log N) for K keys and M members removed, out of N",
         arguments: "timeout:double numkeys:integer key... where:<MIN|MAX> [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
 ];

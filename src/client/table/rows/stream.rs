@@ -4,17 +4,18 @@ use crate::client::batch;
 use crate::client::commands::{elements, streams};
 use crate::client::lookup;
 use crate::client::table::{
-    self, CONTAINER, Command, Group, HELP, Run, categories, flags, half_behind, keys,
+    self, CONTAINER, Command, Group, HELP, Handler, categories, first_half_after, flags, keys,
 };
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::Stream, categories: categories("stream"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::Stream, categories: categories("stream"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "xadd",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -5,
         flags: flags("write denyoom fast"),
         tips: &["nondeterministic_output"],
@@ -23,24 +24,24 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write field-value pairs under an increasing ID, and optionally drop the oldest entries",
         complexity: "O(log N) for N entries, plus O(M log N) for M entries trimmed",
         arguments: "key [NOMKSTREAM] [trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])] id field-value:(field value)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xlen",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "5.0.0",
         summary: "Report a stream's entry count",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xrange",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -48,12 +49,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read the entries between two IDs, oldest first",
         complexity: "O(log N + M) for M entries returned, out of N",
         arguments: "key start end [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xrevrange",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(lookup::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(lookup::run),
         arity: -4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -61,36 +62,36 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read the entries between two IDs, newest first",
         complexity: "O(log N + M) for M entries returned, out of N",
         arguments: "key end start [COUNT count:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xread",
-        run: Run::Task(|cx, args| Box::pin(streams::xread(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::xread(cx, args))),
         arity: -4,
         flags: flags("readonly blocking movablekeys"),
-        keys: &[half_behind("STREAMS", 1, "RO access")],
+        keys: &[first_half_after("STREAMS", 1, "RO access")],
         since: "5.0.0",
         summary: "Read what follows a given ID in each stream, optionally waiting for new entries",
         complexity: "O(log N + M) per stream, for M entries returned, out of N",
         arguments: "[COUNT count:integer] [BLOCK milliseconds:integer] STREAMS streams:(key... id...)",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xreadgroup",
-        run: Run::Task(|cx, args| Box::pin(streams::xreadgroup(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::xreadgroup(cx, args))),
         arity: -7,
         flags: flags("write blocking movablekeys"),
-        keys: &[half_behind("STREAMS", 4, "RO access")],
+        keys: &[first_half_after("STREAMS", 4, "RO access")],
         since: "5.0.0",
         summary: "Deliver a group's undelivered entries to one consumer, or reread those that it has not acknowledged",
         complexity: "O(M log N) per stream, for M entries returned, out of N; rereading adds O(P) for the group's P pending entries",
         arguments: "GROUP group-consumer:(group consumer) [COUNT count:integer] [BLOCK milliseconds:integer] [NOACK] STREAMS streams:(key... id...)",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xdel",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW delete")],
@@ -98,12 +99,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Drop entries by ID, and report how many of them existed",
         complexity: "O(M log N) for M IDs given and N entries",
         arguments: "key id...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xtrim",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -4,
         flags: flags("write"),
         tips: &["nondeterministic_output"],
@@ -112,12 +113,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Drop the oldest entries, down to a maximum length or a minimum ID",
         complexity: "O(M log N) for M entries removed, out of N",
         arguments: "key trim:(strategy:<MAXLEN|MINID> [operator] threshold [LIMIT count:integer])",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xsetid",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -125,12 +126,12 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Overwrite a stream's last ID and its counters, for example after an import",
         complexity: "O(log N) for N entries",
         arguments: "key last-id [ENTRIESADDED entries-added:integer] [MAXDELETEDID max-deleted-id]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xack",
-        run: Run::Task(|cx, args| Box::pin(elements::run(cx, args))),
-        hot: Some(batch::run),
+        handler: Handler::Task(|cx, args| Box::pin(elements::run(cx, args))),
+        fast_path: Some(batch::run),
         arity: -4,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -138,11 +139,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Confirm that entries were processed, so that the group no longer tracks them as pending",
         complexity: "O(M log N) for M IDs given and N entries",
         arguments: "key group id...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xpending",
-        run: Run::Task(|cx, args| Box::pin(streams::named(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::run_with_key_argument(cx, args))),
         arity: -3,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -151,11 +152,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Summarize or list what a group has delivered and is still awaiting XACK for",
         complexity: "O(log N + P) for N entries and P pending entries examined; the summary examines all of the group's",
         arguments: "key group [filters:([IDLE min-idle-time:integer] start end count:integer [consumer])]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xclaim",
-        run: Run::Task(|cx, args| Box::pin(streams::named(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::run_with_key_argument(cx, args))),
         arity: -6,
         flags: flags("write fast"),
         tips: &["nondeterministic_output"],
@@ -164,11 +165,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Reassign the named pending entries to another consumer if they have been idle for long enough",
         complexity: "O(M log N) for M IDs given and N entries",
         arguments: "key group consumer min-idle-time id... [IDLE ms:integer] [TIME unix-time-milliseconds:unix-time] [RETRYCOUNT count:integer] [FORCE] [JUSTID] [LASTID lastid]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xautoclaim",
-        run: Run::Task(|cx, args| Box::pin(streams::named(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::run_with_key_argument(cx, args))),
         arity: -6,
         flags: flags("write fast"),
         tips: &["nondeterministic_output"],
@@ -177,7 +178,7 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Scan a group's pending entries with a cursor, and reassign the idle ones to another consumer",
         complexity: "O(M log N) for a COUNT of M and N entries",
         arguments: "key group consumer min-idle-time start [COUNT count:integer] [JUSTID]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xgroup",
@@ -188,7 +189,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "xgroup|create",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: -5,
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "RW insert")],
@@ -196,11 +197,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Register a group that will deliver the entries after a given ID",
         complexity: "O(log N) for N entries",
         arguments: "key group id [MKSTREAM] [ENTRIESREAD entries-read:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xgroup|setid",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: -5,
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW update")],
@@ -208,11 +209,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Rewind or advance the position from which a group delivers",
         complexity: "O(log N) for N entries",
         arguments: "key group id [ENTRIESREAD entries-read:integer]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xgroup|destroy",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: 4,
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW delete")],
@@ -220,11 +221,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Drop a group together with its consumers and pending entries",
         complexity: "O(P log N) for P pending entries and consumers of the group, and N entries",
         arguments: "key group",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xgroup|createconsumer",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: 5,
         flags: flags("write denyoom"),
         keys: &[keys(2, 0, 1, "RW insert")],
@@ -232,11 +233,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Register a group member before its first read",
         complexity: "O(log N) for N entries",
         arguments: "key group consumer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xgroup|delconsumer",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: 5,
         flags: flags("write"),
         keys: &[keys(2, 0, 1, "RW delete")],
@@ -244,7 +245,7 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Drop a group member, and report how many pending entries were dropped with it",
         complexity: "O(P + M log N) for P pending entries of the group, M of the consumer, and N entries",
         arguments: "key group consumer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xgroup|help",
@@ -262,7 +263,7 @@ pub(super) const ROWS: &[Command] = &[
     },
     Command {
         name: "xinfo|stream",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: -3,
         flags: flags("readonly"),
         keys: &[keys(2, 0, 1, "RO access")],
@@ -270,11 +271,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Show a stream's length, IDs and first and last entry; FULL adds entries, groups and consumers",
         complexity: "O(G log N) for G groups and N entries; FULL adds O(P + M) for P pending entries and M entries returned",
         arguments: "key [FULL full:([COUNT count:integer])]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xinfo|groups",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: 3,
         flags: flags("readonly"),
         keys: &[keys(2, 0, 1, "RO access")],
@@ -282,11 +283,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Show each group's position, lag, and numbers of consumers and pending entries",
         complexity: "O(G log N + P) for G groups, N entries and P pending entries",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xinfo|consumers",
-        run: Run::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(streams::subcommand(cx, args))),
         arity: 4,
         flags: flags("readonly"),
         tips: &["nondeterministic_output"],
@@ -295,7 +296,7 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Show the pending count and idle time of each member of a group",
         complexity: "O(log N + P) for N entries, and P pending entries and consumers of the group",
         arguments: "key group",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "xinfo|help",

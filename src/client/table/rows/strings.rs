@@ -2,40 +2,41 @@
 
 use crate::client::commands::options::TimeUnit;
 use crate::client::commands::{lcs, multi, strings};
-use crate::client::hot;
-use crate::client::table::{self, Command, Deprecation, Group, Run, categories, flags, keys};
+use crate::client::fast_path;
+use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
 
 /// What rows leave out.
-const ROW: Command = Command { group: Group::String, categories: categories("string"), ..table::ROW };
+const DEFAULTS: Command =
+    Command { group: Group::String, categories: categories("string"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
     Command {
         name: "get",
-        run: Run::Task(|cx, args| Box::pin(strings::get(cx, args))),
-        hot: Some(hot::get),
+        handler: Handler::Task(|cx, args| Box::pin(strings::get(cx, args))),
+        fast_path: Some(fast_path::get),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO access")],
         since: "1.0.0",
         summary: "Read a string at the connection's consistency level; the reply is nil if the key is missing",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "set",
-        run: Run::Task(|cx, args| Box::pin(strings::set(cx, args))),
-        hot: Some(hot::set),
+        handler: Handler::Task(|cx, args| Box::pin(strings::set(cx, args))),
+        fast_path: Some(fast_path::set),
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW access update variable_flags")],
         since: "1.0.0",
         summary: "Write a string, replacing whatever the key holds; options add a condition or an expiry",
         arguments: "key value [condition:<NX|XX>] [GET] [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|KEEPTTL>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "setnx",
-        run: Run::Task(|cx, args| Box::pin(strings::setnx(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::setnx(cx, args))),
         arity: 3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "OW insert")],
@@ -43,11 +44,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Create a string, but never overwrite an existing key; reply 1 if it was written",
         deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... NX`" }),
         arguments: "key value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "setex",
-        run: Run::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeUnit::SECONDS, "setex"))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeUnit::SECONDS, "setex"))),
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update")],
@@ -55,11 +56,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write a string that expires after a number of seconds",
         deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... EX`" }),
         arguments: "key seconds:integer value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "psetex",
-        run: Run::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeUnit::MILLIS, "psetex"))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::setex(cx, args, TimeUnit::MILLIS, "psetex"))),
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "OW update")],
@@ -67,11 +68,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write a string that expires after a number of milliseconds",
         deprecated: Some(Deprecation { since: "2.6.12", replaced_by: "`SET ... PX`" }),
         arguments: "key milliseconds:integer value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "getset",
-        run: Run::Task(|cx, args| Box::pin(strings::getset(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::getset(cx, args))),
         arity: 3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
@@ -79,33 +80,33 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Swap in a new string atomically, and reply with the one that it replaced",
         deprecated: Some(Deprecation { since: "6.2.0", replaced_by: "`SET ... GET`" }),
         arguments: "key value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "getdel",
-        run: Run::Task(|cx, args| Box::pin(strings::getdel(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::getdel(cx, args))),
         arity: 2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access delete")],
         since: "6.2.0",
         summary: "Consume a string: read it and remove it in one atomic step",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "getex",
-        run: Run::Task(|cx, args| Box::pin(strings::getex(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::getex(cx, args))),
         arity: -2,
         flags: flags("write fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "6.2.0",
         summary: "Read a string, and in the same step change or cancel its expiry",
         arguments: "key [expiration:<EX seconds:integer|PX milliseconds:integer|EXAT unix-time-seconds:unix-time|PXAT unix-time-milliseconds:unix-time|PERSIST>]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "mget",
-        run: Run::Task(|cx, args| Box::pin(multi::mget(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(multi::mget(cx, args))),
         arity: -2,
         flags: flags("readonly fast"),
         tips: &["request_policy:multi_shard"],
@@ -114,11 +115,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read several strings, each separately rather than from one snapshot",
         complexity: "O(K) for K keys",
         arguments: "key...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "mset",
-        run: Run::Task(|cx, args| Box::pin(multi::mset(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(multi::mset(cx, args))),
         arity: -3,
         flags: flags("write denyoom"),
         tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
@@ -127,11 +128,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write several strings in one transaction, whichever nodes store them",
         complexity: "O(K^2) for K keys, which are written in one transaction",
         arguments: "data:(key value)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "msetnx",
-        run: Run::Task(|cx, args| Box::pin(multi::msetnx(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(multi::msetnx(cx, args))),
         arity: -3,
         flags: flags("write denyoom"),
         keys: &[keys(1, -1, 2, "OW insert")],
@@ -139,11 +140,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Like MSET, but write nothing if any of the names is taken",
         complexity: "O(K^2) for K keys, which are written in one transaction",
         arguments: "data:(key value)...",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "append",
-        run: Run::Task(|cx, args| Box::pin(strings::append(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::append(cx, args))),
         arity: 3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW insert")],
@@ -151,22 +152,22 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Extend a string at its end, and report its new length",
         complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
         arguments: "key value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "strlen",
-        run: Run::Task(|cx, args| Box::pin(strings::strlen(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::strlen(cx, args))),
         arity: 2,
         flags: flags("readonly fast"),
         keys: &[keys(1, 0, 1, "RO")],
         since: "2.2.0",
         summary: "Report how many bytes a string has",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "setrange",
-        run: Run::Task(|cx, args| Box::pin(strings::setrange(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::setrange(cx, args))),
         arity: 4,
         flags: flags("write denyoom"),
         keys: &[keys(1, 0, 1, "RW update")],
@@ -174,11 +175,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Write bytes into a string from an offset on, padding it with zeros as needed",
         complexity: "O(B) for a string of B bytes; above 64 KiB, each update after the first rewrites only the 4 KiB chunks it touches",
         arguments: "key offset:integer value",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "getrange",
-        run: Run::Task(|cx, args| Box::pin(strings::getrange(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::getrange(cx, args))),
         arity: 4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -186,11 +187,11 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Read the bytes between two offsets, inclusive; negative offsets count from the end",
         complexity: "O(B) for B bytes returned",
         arguments: "key start:integer end:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "substr",
-        run: Run::Task(|cx, args| Box::pin(strings::getrange(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::getrange(cx, args))),
         arity: 4,
         flags: flags("readonly"),
         keys: &[keys(1, 0, 1, "RO access")],
@@ -199,11 +200,11 @@ pub(super) const ROWS: &[Command] = &[
         complexity: "O(B) for B bytes returned",
         deprecated: Some(Deprecation { since: "2.0.0", replaced_by: "`GETRANGE`" }),
         arguments: "key start:integer end:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "lcs",
-        run: Run::Task(|cx, args| Box::pin(lcs::lcs(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(lcs::lcs(cx, args))),
         arity: -3,
         flags: flags("readonly"),
         keys: &[keys(1, 1, 1, "RO access")],
@@ -211,65 +212,65 @@ pub(super) const ROWS: &[Command] = &[
         summary: "Compare two strings, and report the longest subsequence that they share, its length or its positions",
         complexity: "O(A * B) for strings of A and B bytes",
         arguments: "key1:key key2:key [LEN] [IDX] [MINMATCHLEN len:integer] [WITHMATCHLEN]",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "incr",
-        run: Run::Task(|cx, args| Box::pin(strings::add(cx, args, 1))),
-        hot: Some(hot::incr),
+        handler: Handler::Task(|cx, args| Box::pin(strings::add(cx, args, 1))),
+        fast_path: Some(fast_path::incr),
         arity: 2,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
         summary: "Add 1 to a counter; increments on both sides of a network partition all count",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "incrby",
-        run: Run::Task(|cx, args| Box::pin(strings::incrby(cx, args))),
-        hot: Some(hot::incrby),
+        handler: Handler::Task(|cx, args| Box::pin(strings::incrby(cx, args))),
+        fast_path: Some(fast_path::incrby),
         arity: 3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
         summary: "Add a signed integer to a counter; increments on both sides of a network partition all count",
         arguments: "key increment:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "decr",
-        run: Run::Task(|cx, args| Box::pin(strings::add(cx, args, -1))),
-        hot: Some(hot::decr),
+        handler: Handler::Task(|cx, args| Box::pin(strings::add(cx, args, -1))),
+        fast_path: Some(fast_path::decr),
         arity: 2,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
         summary: "Subtract 1 from a counter; decrements on both sides of a network partition all count",
         arguments: "key",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "decrby",
-        run: Run::Task(|cx, args| Box::pin(strings::decrby(cx, args))),
-        hot: Some(hot::decrby),
+        handler: Handler::Task(|cx, args| Box::pin(strings::decrby(cx, args))),
+        fast_path: Some(fast_path::decrby),
         arity: 3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "1.0.0",
         summary: "Subtract a signed integer from a counter; decrements on both sides of a network partition all count",
         arguments: "key decrement:integer",
-        ..ROW
+        ..DEFAULTS
     },
     Command {
         name: "incrbyfloat",
-        run: Run::Task(|cx, args| Box::pin(strings::incrbyfloat(cx, args))),
+        handler: Handler::Task(|cx, args| Box::pin(strings::incrbyfloat(cx, args))),
         arity: 3,
         flags: flags("write denyoom fast"),
         keys: &[keys(1, 0, 1, "RW access update")],
         since: "2.6.0",
         summary: "Add a decimal number to a numeric string, and reply with the sum",
         arguments: "key increment:double",
-        ..ROW
+        ..DEFAULTS
     },
 ];

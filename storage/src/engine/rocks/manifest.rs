@@ -25,7 +25,10 @@ pub(super) fn check(dir: &Path) -> Result<(), StorageError> {
         match record.get(1 + usize::from(u16::from_le_bytes([low, high]))..) {
             Some(next) => rest = next,
             None if begins_with_record(record, u32::from_le_bytes([a, b, c, d])) => {
-                return Err(StorageError::damaged(format!("a record in {} has an invalid length", name.trim())));
+                return Err(StorageError::corrupt(format!(
+                    "a record in {} has an invalid length",
+                    name.trim()
+                )));
             }
             None => break,
         }

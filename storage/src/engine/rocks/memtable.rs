@@ -10,8 +10,11 @@ const BUCKET_BYTES: usize = 256;
 ///
 /// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
 /// other keys correctly, at the cost of a skip list.
-#[expect(clippy::expect_used, reason = "the memtable is statically linked, so its option string always parses")]
-pub(super) fn in_buckets(bytes: usize) -> Options {
+#[expect(
+    clippy::expect_used,
+    reason = "the memtable is statically linked, so its option string always parses"
+)]
+pub(super) fn bucketed_memtable_options(bytes: usize) -> Options {
     // The memtable rounds this up to a power of two.
     let buckets = bytes / BUCKET_BYTES;
     Options::default()
@@ -34,13 +37,13 @@ mod tests {
 
     use super::*;
 
-    const FLUSHED_NEVER: usize = 64 << 20;
+    const NEVER_FLUSH_BYTES: usize = 64 << 20;
 
     fn open(memtable_bytes: usize) -> (TempDir, DB) {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = in_buckets(memtable_bytes);
+        let mut options = bucketed_memtable_options(memtable_bytes);
         options.create_if_missing(true);
-        options.set_write_buffer_size(FLUSHED_NEVER);
+        options.set_write_buffer_size(NEVER_FLUSH_BYTES);
         options.set_allow_concurrent_memtable_write(false);
         let db = DB::open(&options, dir.path()).unwrap();
         (dir, db)
@@ -70,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn rocksdb_says_that_it_is_in_use() {
+    fn the_options_file_names_the_custom_memtable() {
         let (dir, _db) = open(2 << 20);
         let options = fs::read_dir(dir.path())
             .unwrap()
@@ -104,7 +107,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(100))]
 
         #[test]
-        fn it_keeps_what_an_ordered_map_keeps(
+        fn the_memtable_behaves_like_an_ordered_map(
             bytes in prop_oneof![Just(0), Just(16 << 10), Just(2_usize << 20)],
             writes in prop::collection::vec((any_key(), prop::option::weighted(0.9, any::<u16>())), 0..300),
             probes in prop::collection::vec(any_key(), 20),
@@ -136,7 +139,7 @@ mod tests {
     }
 
     const WRITERS: u32 = 4;
-    const KEYS_EACH: u32 = 50_000;
+    const KEYS_PER_WRITER: u32 = 50_000;
 
     /// Half of the keys share a bucket, which becomes a skip list during concurrent reads. The others are
     /// scattered.
@@ -147,14 +150,14 @@ mod tests {
     }
 
     #[test]
-    fn many_write_while_one_reads() {
+    fn a_reader_sees_consistent_snapshots_during_concurrent_writes() {
         let (_dir, db) = open(1 << 20);
         let written: [AtomicU32; WRITERS as usize] = Default::default();
         thread::scope(|scope| {
             for (writer, written) in (0_u32..).zip(&written) {
                 let db = &db;
                 scope.spawn(move || {
-                    for number in 0..KEYS_EACH {
+                    for number in 0..KEYS_PER_WRITER {
                         db.put(key_of(writer, number), []).unwrap();
                         written.store(number + 1, Ordering::Release);
                     }
@@ -177,13 +180,13 @@ mod tests {
                     assert!(db.get(&last).unwrap().is_some());
                     assert!(forward.binary_search_by(|(key, _)| key.cmp(&last)).is_ok());
                 }
-                if before.iter().all(|count| *count == KEYS_EACH) {
+                if before.iter().all(|count| *count == KEYS_PER_WRITER) {
                     break;
                 }
             }
         });
         let mut expected: Vec<_> = (0..WRITERS)
-            .flat_map(|writer| (0..KEYS_EACH).map(move |number| key_of(writer, number)))
+            .flat_map(|writer| (0..KEYS_PER_WRITER).map(move |number| key_of(writer, number)))
             .collect();
         expected.sort();
         expected.dedup();

@@ -8,12 +8,12 @@ use rocksdb::{
     BlockBasedOptions, Cache, CompactionDecision, DBCompressionType, DBRecoveryMode, Options, SliceTransform,
 };
 
-use super::memtable::in_buckets;
+use super::memtable::bucketed_memtable_options;
 use crate::encode::PREFIX_BYTES;
 use crate::family::Family;
-use crate::horizon::Horizons;
+use crate::flush_version::FlushVersions;
 use crate::options::{Memtable, StoreOptions};
-use crate::superseded::Superseded;
+use crate::superseded::SupersededFilter;
 
 /// Bloom filter bits per key, for a false positive rate of about 0.1%. A false positive costs a disk read for
 /// an absent key, and a read checks several files. With 10 bits, one in fifteen INCRs of a new counter read
@@ -51,23 +51,23 @@ const LOG_BYTES_MAX: usize = 8 << 20;
 const LOG_FILES_MAX: usize = 4;
 
 /// Options for the database and its families.
-pub(super) struct Tuned {
+pub(super) struct Tuning {
     pub(super) database: Options,
     pub(super) memtable_bytes: usize,
     memtable: Memtable,
     cache: Cache,
-    horizons: Horizons,
+    flush_versions: FlushVersions,
 }
 
-impl Tuned {
-    pub(super) fn new(options: &StoreOptions, horizons: Horizons) -> Tuned {
+impl Tuning {
+    pub(super) fn new(options: &StoreOptions, flush_versions: FlushVersions) -> Tuning {
         let memtable_bytes = options.memtable_bytes;
-        Tuned {
+        Tuning {
             database: database(options),
             memtable_bytes,
             memtable: options.memtable,
             cache: Cache::new_hyper_clock_cache(options.block_cache_bytes, 0),
-            horizons,
+            flush_versions,
         }
     }
 
@@ -84,12 +84,12 @@ impl Tuned {
         let parts = (self.memtable_bytes / MEMTABLE_PART_BYTES_MIN).clamp(1, MEMTABLE_PARTS_MAX);
         let part_bytes = self.memtable_bytes / parts;
         let mut options = self.common(match self.memtable {
-            Memtable::Buckets => in_buckets(part_bytes),
+            Memtable::Buckets => bucketed_memtable_options(part_bytes),
             Memtable::SkipList => Options::default(),
         });
         options.set_write_buffer_size(part_bytes);
-        options.set_min_write_buffer_number_to_merge(count(parts));
-        options.set_max_write_buffer_number(count(parts * FLUSHES_WAITING_MAX));
+        options.set_min_write_buffer_number_to_merge(saturating_i32(parts));
+        options.set_max_write_buffer_number(saturating_i32(parts * FLUSHES_WAITING_MAX));
         options
             .set_max_bytes_for_level_base(self.memtable_bytes as u64 * LEVEL0_FILES[0].unsigned_abs() as u64);
         options.set_target_file_size_base(self.memtable_bytes as u64);
@@ -98,7 +98,7 @@ impl Tuned {
         options.set_prefix_extractor(SliceTransform::create_fixed_prefix(PREFIX_BYTES));
         // Most first accesses to a key find it absent. The filter saves them the scan of a bucket.
         options.set_memtable_prefix_bloom_ratio(MEMTABLE_BLOOM_SHARE);
-        options.set_compaction_filter_factory(FilterFactory(self.horizons.clone()));
+        options.set_compaction_filter_factory(FilterFactory(self.flush_versions.clone()));
         options
     }
 
@@ -142,8 +142,8 @@ fn database(options: &StoreOptions) -> Options {
     let mut database = Options::default();
     database.create_if_missing(true);
     database.create_missing_column_families(true);
-    database.set_max_background_jobs(count(options.background_jobs.max(2)));
-    database.set_max_open_files(count(options.open_tables_max));
+    database.set_max_background_jobs(saturating_i32(options.background_jobs.max(2)));
+    database.set_max_open_files(saturating_i32(options.open_tables_max));
     // The custom memtable supports only one writer at a time.
     database.set_allow_concurrent_memtable_write(options.memtable == Memtable::SkipList);
     // A crash or power failure can tear only the tail of the log. Any other invalid record is corruption.
@@ -156,18 +156,18 @@ fn database(options: &StoreOptions) -> Options {
     database
 }
 
-fn count(number: usize) -> i32 {
+fn saturating_i32(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
 /// Creates a filter for each compaction, with the flush versions current at that time.
-struct FilterFactory(Horizons);
+struct FilterFactory(FlushVersions);
 
 impl CompactionFilterFactory for FilterFactory {
     type Filter = Filter;
 
     fn create(&mut self, _context: CompactionFilterContext) -> Filter {
-        Filter(Superseded::new(self.0.all()))
+        Filter(SupersededFilter::new(self.0.all()))
     }
 
     fn name(&self) -> &CStr {
@@ -175,11 +175,11 @@ impl CompactionFilterFactory for FilterFactory {
     }
 }
 
-struct Filter(Superseded);
+struct Filter(SupersededFilter);
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        if self.0.drops(key, value) { Decision::Remove } else { Decision::Keep }
+        if self.0.should_drop(key, value) { Decision::Remove } else { Decision::Keep }
     }
 
     fn name(&self) -> &CStr {

@@ -6,7 +6,7 @@ use super::*;
 use crate::MemoryDisk;
 use crate::batch::Batch;
 use crate::options::StoreOptions;
-use crate::purge::PurgeHorizon;
+use crate::purge::GcWatermark;
 use crate::row::{Body, Cell, Row};
 use crate::store::{Store, SweepPass};
 use crate::version::{Hlc, Version};
@@ -47,7 +47,7 @@ fn keys(store: &Store) -> u64 {
 }
 
 #[test]
-fn what_memory_knows_is_counted_without_reading_a_row() {
+fn cached_keys_are_counted_without_reading_a_row() {
     let disk = MemoryDisk::new();
     let store = open(&disk, 8 << 20);
     let reads = disk.rows_read();
@@ -72,7 +72,7 @@ fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
     let store = open(&disk, 8 << 20);
     let ahead = UnixMillis(NOW.0 + 3_600_000);
     assert_eq!(store.count_keys(&SlotSet::all(), ahead).unwrap()[0].keys, 1);
-    assert!(!store.settle_counts(ahead, usize::MAX).unwrap());
+    assert!(!store.recount_step(ahead, usize::MAX).unwrap());
     let (mut batch, expiry) = (store.batch(), Some(UnixMillis(NOW.0 + 1_000)));
     let key = KeyRef::new(0, b"expiring");
     batch.push(&Row { key, cell: Cell::Register, version: version(2), expiry, body: Body::Value(b"v") });
@@ -82,7 +82,7 @@ fn a_slot_counted_while_the_clock_was_ahead_is_counted_again() {
 
 /// Rows may arrive in any order: here a counter based on the second tombstone arrives before that tombstone.
 #[test]
-fn a_counter_that_counts_on_what_is_to_come_counts_as_nothing() {
+fn a_counter_is_not_counted_until_its_base_register_arrives() {
     let store = open(&MemoryDisk::new(), 8 << 20);
     let add = |base, hlc| {
         let counter = Body::Counter { base: version(base), sum: 1 };
@@ -103,7 +103,7 @@ fn a_flush_leaves_nothing_to_count() {
     set(&store, 0..3_000, 1);
     set(&store, 0..3_000, 2);
     let reads = disk.rows_read();
-    store.set_horizons(&[version(3)]).unwrap();
+    store.set_flush_versions(&[version(3)]).unwrap();
     assert_eq!(keys(&store), 0);
     assert_eq!(disk.rows_read(), reads);
     set(&store, 0..3, 4);
@@ -111,25 +111,25 @@ fn a_flush_leaves_nothing_to_count() {
 }
 
 #[test]
-fn a_flush_that_something_newer_has_overtaken_spares_it() {
+fn keys_newer_than_a_flush_are_still_counted() {
     let store = Store::in_memory();
     set(&store, 0..100, 1);
     set(&store, 0..10, 9);
-    store.set_horizons(&[version(5)]).unwrap();
+    store.set_flush_versions(&[version(5)]).unwrap();
     // This flush leaves nothing in the other database.
-    store.set_horizons(&[Version::ZERO, version(20)]).unwrap();
-    while store.settle_counts(NOW, 10).unwrap() {}
+    store.set_flush_versions(&[Version::ZERO, version(20)]).unwrap();
+    while store.recount_step(NOW, 10).unwrap() {}
     assert_eq!(keys(&store), 10);
 }
 
 #[test]
-fn guesses_are_settled_step_by_step() {
+fn estimated_counts_become_exact_incrementally() {
     // The cache has a working Bloom filter, but is too small for any record.
     let store = open(&MemoryDisk::new(), 64 << 10);
     set(&store, 0..500, 1);
     delete(&store, 0..200, 2);
     let mut steps = 0;
-    while store.settle_counts(NOW, 50 * KEYS_A_WALK).unwrap() {
+    while store.recount_step(NOW, 50 * SEEK_COST_KEYS).unwrap() {
         steps += 1;
     }
     assert!((2..=6).contains(&steps), "{steps}");
@@ -137,9 +137,9 @@ fn guesses_are_settled_step_by_step() {
 }
 
 #[test]
-fn fresh_store_knows_what_is_not_there() {
+fn the_key_filter_of_a_new_store_identifies_absent_keys() {
     let store = Store::in_memory();
-    assert!(store.knows_all_keys() && !store.settle_counts(NOW, 1).unwrap());
+    assert!(store.is_key_filter_complete() && !store.recount_step(NOW, 1).unwrap());
     set(&store, 0..100, 1);
     assert!((0..100).all(|key| read(&store, key)) && !(100..400).any(|key| read(&store, key)));
     let stats = store.stats();
@@ -156,38 +156,38 @@ fn first_row_of_a_key_is_cached_whatever_its_cell() {
 }
 
 #[test]
-fn store_that_is_opened_again_counts_and_learns_its_keys_step_by_step() {
+fn a_reopened_store_rebuilds_its_counts_and_key_filter_incrementally() {
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..100, 1);
     let store = open(&disk, 8 << 20);
-    assert!(!store.knows_all_keys() && !read(&store, 200));
+    assert!(!store.is_key_filter_complete() && !read(&store, 200));
     assert_eq!(store.stats().cache_absent, 0);
     // Write a key during the recount, before or after the scan's position.
     let mut steps = 1;
-    while store.settle_counts(NOW, 7).unwrap() {
+    while store.recount_step(NOW, 7).unwrap() {
         set(&store, 1_000 + steps..1_001 + steps, 2);
         steps += 1;
     }
     assert!((10..=40).contains(&steps), "{steps}");
-    assert!(store.knows_all_keys());
+    assert!(store.is_key_filter_complete());
     assert!((0..100).all(|key| read(&store, key)) && (1_001..1_000 + steps).all(|key| read(&store, key)));
     assert!(!(200..300).any(|key| read(&store, key)));
     assert!(store.stats().cache_absent > 90);
     assert_eq!(keys(&store), 99 + steps);
-    store.forget_keys();
-    assert!(!store.knows_all_keys() && store.settle_counts(NOW, 1).unwrap());
+    store.invalidate_key_counts();
+    assert!(!store.is_key_filter_complete() && store.recount_step(NOW, 1).unwrap());
     assert_eq!(keys(&store), 99 + steps);
 }
 
 #[test]
-fn too_many_keys_are_not_learnt() {
+fn the_key_filter_stays_incomplete_if_there_are_too_many_keys() {
     let disk = MemoryDisk::new();
     set(&open(&disk, 8 << 20), 0..500, 1);
     // Filters of 128 words, useful for 2,048 keys, and of 16 words, useful for 256.
-    for (row_cache_bytes, knows) in [(16 << 10, true), (2 << 10, false)] {
+    for (row_cache_bytes, is_filter_complete) in [(16 << 10, true), (2 << 10, false)] {
         let store = open(&disk, row_cache_bytes);
-        while store.settle_counts(NOW, 100).unwrap() {}
-        assert_eq!(store.knows_all_keys(), knows);
+        while store.recount_step(NOW, 100).unwrap() {}
+        assert_eq!(store.is_key_filter_complete(), is_filter_complete);
         assert!((0..500).all(|key| read(&store, key)) && !(500..900).any(|key| read(&store, key)));
         assert_eq!(keys(&store), 500, "the remaining slots are counted on demand");
     }
@@ -204,7 +204,7 @@ enum Event {
         expiry: u64,
     },
     Sweep,
-    Forget {
+    DeleteFallbackRows {
         key: u8,
     },
     /// Flushes at the version of `ago` writes earlier.
@@ -216,8 +216,8 @@ enum Event {
     Purge {
         ago: u64,
     },
-    Settle,
-    Open,
+    Recount,
+    Reopen,
     Wait {
         ms: u64,
     },
@@ -230,11 +230,11 @@ fn event() -> impl Strategy<Value = Event> {
         12 => (0..2u8, 0..6u8, 0..5u8, 1..400u64)
             .prop_map(|(db, key, kind, expiry)| Event::Write { db, key, kind, expiry }),
         2 => Just(Event::Sweep),
-        1 => (0..6u8).prop_map(|key| Event::Forget { key }),
+        1 => (0..6u8).prop_map(|key| Event::DeleteFallbackRows { key }),
         1 => (0..2u8, 0..6u64).prop_map(|(db, ago)| Event::Flush { db, ago }),
         1 => (0..6u64).prop_map(|ago| Event::Purge { ago }),
-        1 => Just(Event::Settle),
-        1 => Just(Event::Open),
+        1 => Just(Event::Recount),
+        1 => Just(Event::Reopen),
         3 => (1..200u64).prop_map(|ms| Event::Wait { ms }),
         4 => Just(Event::Count),
     ]
@@ -250,24 +250,24 @@ struct World {
 }
 
 impl World {
-    fn happen(&mut self, event: Event) {
+    fn apply(&mut self, event: Event) {
         self.hlc += 1;
         match event {
             Event::Write { db, key, kind, expiry } => self.write(db, &[key], kind, expiry),
             Event::Sweep => drop(self.store.sweep(SweepPass::default(), self.now, 100).unwrap()),
-            Event::Forget { key } => {
+            Event::DeleteFallbackRows { key } => {
                 let name = [key];
                 let record = self.store.read(KeyRef::new(0, &name)).unwrap();
-                self.store.forget(KeyRef::new(0, &name), &record).unwrap();
+                self.store.delete_fallback_rows(KeyRef::new(0, &name), &record).unwrap();
             }
             Event::Flush { db, ago } => {
-                let mut horizons = vec![Version::ZERO; 2];
-                horizons[usize::from(db)] = version(self.hlc.saturating_sub(ago));
-                self.store.set_horizons(&horizons).unwrap();
+                let mut flush_versions = vec![Version::ZERO; 2];
+                flush_versions[usize::from(db)] = version(self.hlc.saturating_sub(ago));
+                self.store.set_flush_versions(&flush_versions).unwrap();
             }
             Event::Purge { ago } => self.purge(Hlc(self.hlc.saturating_sub(ago))),
-            Event::Settle => drop(self.store.settle_counts(self.now, 2).unwrap()),
-            Event::Open => self.store = open(&self.disk, self.row_cache_bytes),
+            Event::Recount => drop(self.store.recount_step(self.now, 2).unwrap()),
+            Event::Reopen => self.store = open(&self.disk, self.row_cache_bytes),
             Event::Wait { ms } => self.now = UnixMillis(self.now.0 + ms),
             Event::Count => self.check(),
         }
@@ -275,13 +275,11 @@ impl World {
 
     fn purge(&self, hidden: Hlc) {
         for slot in (0..6u8).map(|key| KeyRef::new(0, &[key]).slot()) {
-            let PurgeHorizon { counted: purged, .. } = self.store.purge_horizon(slot);
-            self.store
-                .raise_purge_horizons(&[(slot, PurgeHorizon { purged, ..Default::default() })])
-                .unwrap();
+            let GcWatermark { counted: purged, .. } = self.store.gc_watermark(slot);
+            self.store.raise_gc_watermarks(&[(slot, GcWatermark { purged, ..Default::default() })]).unwrap();
             self.store.purge(slot, None, 100).unwrap();
-            let horizon = PurgeHorizon { hidden, counted: hidden, purged };
-            self.store.raise_purge_horizons(&[(slot, horizon)]).unwrap();
+            let watermark = GcWatermark { hidden, counted: hidden, purged };
+            self.store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
         }
     }
 
@@ -319,7 +317,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn count_is_what_readers_are_shown(
+    fn the_key_count_matches_the_keys_visible_to_readers(
         events in prop::collection::vec(event(), 1..60),
         row_cache_bytes in prop::sample::select(vec![0, 1 << 20]),
     ) {
@@ -327,7 +325,7 @@ proptest! {
         let store = open(&disk, row_cache_bytes);
         let mut world = World { disk, row_cache_bytes, store, now: NOW, hlc: 1 };
         for event in events {
-            world.happen(event);
+            world.apply(event);
         }
         world.check();
     }

@@ -6,14 +6,14 @@ use crate::engine::memory::MemoryDisk;
 use crate::key::KeyRef;
 use crate::options::StoreOptions;
 use crate::row::{Body, Cell, Row};
-use crate::tree::Marking;
+use crate::tree::PendingMarks;
 use crate::version::{Hlc, Version};
 
 /// Two keys in one segment, then two in a segment of another slot.
 const KEYS: [&[u8]; 4] = [b"{slot}0", b"{slot}30", b"{other}1", b"{other}6"];
 
 #[test]
-fn keys_stand_where_the_tests_need_them() {
+fn the_test_keys_fall_into_the_expected_segments() {
     let segments = KEYS.map(|key| crate::tree::marks::segment_of(KeyRef::new(0, key).prefix()));
     assert_eq!((segments[0], segments[2]), (segments[1], segments[3]));
     assert_ne!(segments[0] / SEGMENTS_PER_SLOT, segments[2] / SEGMENTS_PER_SLOT);
@@ -35,12 +35,12 @@ fn slot() -> Slot {
 
 /// Checks that the tree's digest, after rehashing the dirty segments, equals the digest computed from all
 /// rows.
-fn check(store: &Store, what: &[Step]) {
+fn check(store: &Store, steps: &[Step]) {
     for key in [KEYS[0], KEYS[2]] {
         let range = PrefixRange::of_slot(KeyRef::new(0, key).slot());
-        let sum = store.tree_sums(&[range]).unwrap()[0];
-        let expected = hashing::sum_of(store.engine.as_ref(), &store.counted(), range).unwrap();
-        assert_eq!(sum, expected, "after {what:?}");
+        let sum = store.range_digests(&[range]).unwrap()[0];
+        let expected = hashing::digest_of(store.engine.as_ref(), &store.visibility(), range).unwrap();
+        assert_eq!(sum, expected, "after {steps:?}");
     }
 }
 
@@ -59,8 +59,8 @@ enum Step {
 /// The state of two commits, each with one row per segment, and of one hashing step.
 struct World<'a> {
     store: &'a Store,
-    commits: Vec<(Batch, Option<Marking<'a>>)>,
-    wanted: Vec<(Slot, Mask)>,
+    commits: Vec<(Batch, Option<PendingMarks<'a>>)>,
+    wanted: Vec<(Slot, SegmentMask)>,
     ended: u64,
     hashed: Option<Hashed>,
 }
@@ -89,10 +89,10 @@ impl<'a> World<'a> {
             }
             Step::Done(commit) => drop(self.commits[commit].1.take().unwrap().written()),
             Step::EndGeneration => {
-                self.wanted = self.store.dirty_of(&[PrefixRange::ALL]);
+                self.wanted = self.store.dirty_segments(&[PrefixRange::ALL]);
                 self.ended = marks.end_generation(&self.wanted);
             }
-            Step::CarryOver if !marks.is_quiet(self.ended) => return false,
+            Step::CarryOver if !marks.is_drained(self.ended) => return false,
             Step::CarryOver => marks.carry_over(self.ended, &self.wanted),
             Step::Hash => self.hashed = Some(self.store.hash_taken(&self.wanted).unwrap()),
             Step::DeleteMarks => {
@@ -100,7 +100,7 @@ impl<'a> World<'a> {
                 self.store.delete_marks(&self.wanted, self.ended, batch).unwrap();
             }
             Step::Store => {
-                assert!(self.store.store_sums(&self.wanted, self.hashed.take().unwrap()).unwrap());
+                assert!(self.store.store_digests(&self.wanted, self.hashed.take().unwrap()).unwrap());
             }
         }
         true
@@ -108,21 +108,21 @@ impl<'a> World<'a> {
 }
 
 /// Every interleaving of the threads' steps.
-fn orders(threads: &[&[Step]]) -> Vec<Vec<Step>> {
+fn interleavings(threads: &[&[Step]]) -> Vec<Vec<Step>> {
     if threads.iter().all(|thread| thread.is_empty()) {
         return vec![Vec::new()];
     }
-    let mut orders_found = Vec::new();
+    let mut found = Vec::new();
     for at in 0..threads.len() {
         let Some((first, rest)) = threads[at].split_first() else { continue };
-        let mut left = threads.to_vec();
-        left[at] = rest;
-        for mut order in orders(&left) {
+        let mut remaining = threads.to_vec();
+        remaining[at] = rest;
+        for mut order in interleavings(&remaining) {
             order.insert(0, *first);
-            orders_found.push(order);
+            found.push(order);
         }
     }
-    orders_found
+    found
 }
 
 /// A disk on which the first segment is hashed and the second is dirty.
@@ -144,7 +144,7 @@ fn disk_before() -> MemoryDisk {
 
 /// Runs `steps` on a new disk, simulates a power failure that keeps `surviving` unsynced batches, and checks the
 /// result. Returns the number of unsynced batches, or `None` if this interleaving would block.
-fn run(steps: &[Step], kept: Option<usize>) -> Option<usize> {
+fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
     let disk = disk_before();
     let store = open(&disk);
     let mut world = World::new(&store);
@@ -154,11 +154,11 @@ fn run(steps: &[Step], kept: Option<usize>) -> Option<usize> {
         }
     }
     let batches = disk.unsynced_batches();
-    match kept {
-        Some(kept) => {
+    match surviving {
+        Some(surviving) => {
             drop(world);
             drop(store);
-            disk.crash(kept);
+            disk.crash(surviving);
             check(&open(&disk), steps);
         }
         None => check(&store, steps),
@@ -167,16 +167,16 @@ fn run(steps: &[Step], kept: Option<usize>) -> Option<usize> {
 }
 
 #[test]
-fn no_order_of_steps_and_no_crash_makes_the_tree_miss_a_row() {
+fn no_interleaving_or_crash_makes_the_tree_miss_a_row() {
     let commit = |commit| [Step::Begin(commit), Step::Write(commit), Step::Done(commit)];
     let hash = [Step::EndGeneration, Step::CarryOver, Step::Hash, Step::DeleteMarks, Step::Store];
     let (first, second) = (commit(0), commit(1));
     let (mut ran, mut crashes) = (0, 0);
     let mut prefixes_seen = std::collections::HashSet::new();
-    let begins = |order: &[Step], step| order.iter().position(|other| *other == step);
-    for order in orders(&[&first, &second, &hash]) {
+    let position_of = |order: &[Step], step| order.iter().position(|other| *other == step);
+    for order in interleavings(&[&first, &second, &hash]) {
         // The commits are symmetric, so fix which one begins first.
-        if begins(&order, Step::Begin(0)) > begins(&order, Step::Begin(1)) {
+        if position_of(&order, Step::Begin(0)) > position_of(&order, Step::Begin(1)) {
             continue;
         }
         if run(&order, None).is_none() {
@@ -189,8 +189,8 @@ fn no_order_of_steps_and_no_crash_makes_the_tree_miss_a_row() {
                 continue;
             }
             let batches = run(&order[..end], Some(usize::MAX)).unwrap();
-            for kept in 0..batches {
-                run(&order[..end], Some(kept)).unwrap();
+            for surviving in 0..batches {
+                run(&order[..end], Some(surviving)).unwrap();
             }
             crashes += batches + 1;
         }
@@ -224,36 +224,36 @@ fn generation_ends_only_after_its_commits() {
 }
 
 #[test]
-fn horizon_that_rises_while_a_slot_is_hashed_makes_it_dirty_again() {
+fn a_flush_during_hashing_makes_the_slot_dirty_again() {
     let store = Store::in_memory();
     for key in KEYS {
         let mut batch = store.batch();
         batch.push(&row(key, 5));
         store.commit(&mut batch).unwrap();
     }
-    let wanted = store.dirty_of(&[PrefixRange::ALL]);
+    let wanted = store.dirty_segments(&[PrefixRange::ALL]);
     let ended = store.tree.marks.take(&wanted);
     let mut hashed = store.hash_taken(&wanted).unwrap();
     store.delete_marks(&wanted, ended, &mut hashed.batch).unwrap();
-    store.set_horizons(&[Version { hlc: Hlc(7), node: 1 }]).unwrap();
-    assert!(!store.store_sums(&wanted, hashed).unwrap());
+    store.set_flush_versions(&[Version { hlc: Hlc(7), node: 1 }]).unwrap();
+    assert!(!store.store_digests(&wanted, hashed).unwrap());
     store.tree.marks.set(wanted);
     check(&store, &[]);
-    assert_eq!(store.tree_sums(&[PrefixRange::ALL]).unwrap(), [RangeSum::default()]);
+    assert_eq!(store.range_digests(&[PrefixRange::ALL]).unwrap(), [RangeDigest::default()]);
 }
 
 #[test]
-fn damaged_entries_of_a_tree_are_built_anew() {
+fn corrupt_tree_entries_are_rebuilt() {
     let many: Vec<Vec<u8>> = (0..500).map(|number| format!("{{slot}}{number}").into_bytes()).collect();
     let range = PrefixRange::of_slot(slot());
     let half = PrefixRange { end: (range.from + range.end) / 2 + 1, ..range };
-    let damages: [fn(&mut Batch); 4] = [
+    let corruptions: [fn(&mut Batch); 4] = [
         |batch| batch.put(Family::Tree, &head_key(slot()), b"\xff"),
         |batch| batch.put(Family::Tree, &leaves_key(slot()), b"\x01"),
         |batch| batch.delete(Family::Tree, &leaves_key(slot())),
         |batch| batch.put_meta("storage.tree", b"\xffwhat is this"),
     ];
-    for damage in damages {
+    for corrupt in corruptions {
         let disk = MemoryDisk::new();
         let store = open(&disk);
         let mut batch = store.batch();
@@ -261,14 +261,14 @@ fn damaged_entries_of_a_tree_are_built_anew() {
             batch.push(&Row { key: KeyRef::new(0, key), ..row(KEYS[0], number as u64 + 1) });
         }
         store.commit(&mut batch).unwrap();
-        let expected = store.tree_sums(&[range, half]).unwrap();
+        let expected = store.range_digests(&[range, half]).unwrap();
         assert!(expected[0].keys > expected[1].keys && expected[1].keys > 0);
-        damage(&mut batch);
+        corrupt(&mut batch);
         store.engine.write(batch.encoded(), true).unwrap();
         drop(store);
         for _ in 0..2 {
             let store = open(&disk);
-            assert_eq!(store.tree_sums(&[half, range]).unwrap(), [expected[1], expected[0]]);
+            assert_eq!(store.range_digests(&[half, range]).unwrap(), [expected[1], expected[0]]);
             disk.crash(usize::MAX);
         }
         let store = open(&disk);

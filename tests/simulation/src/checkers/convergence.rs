@@ -1,17 +1,17 @@
 //! Convergence checks, run after faults have stopped and the cluster is quiescent (invariant 6, and the final
 //! checks of 1 and 7).
 
-use gyre_storage::{Body, Cell, KeyRef, Place, Record, UnixMillis};
+use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis};
 
-use super::held::count;
+use super::quorum::count;
 use super::{Checkers, Verdict, ensure};
-use crate::history::{Key, Kind};
+use crate::environment::Env;
+use crate::history::{Key, KeyKind};
 use crate::node::Node;
-use crate::surroundings::Env;
 
 /// The result of comparing the replicas of all keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Agreement {
+pub struct ConvergenceCounts {
     /// Keys on which all replicas agree cell for cell.
     pub equal: usize,
     /// Keys on which they do not.
@@ -20,55 +20,61 @@ pub struct Agreement {
 
 impl Checkers {
     /// Checks the final state of `key`. `record` is the result of a read at ALL.
-    pub(crate) fn check_end(&self, key: usize, record: &Record, wall: UnixMillis, env: &Env) -> Verdict {
-        let watch = self.key(key);
-        if watch.kind == Kind::Siblings {
-            watch.siblings.check_end(record, wall)?;
+    pub(crate) fn check_final_state(
+        &self,
+        key: usize,
+        record: &Record,
+        wall: UnixMillis,
+        env: &Env,
+    ) -> Verdict {
+        let checker = self.key(key);
+        if checker.kind == KeyKind::Siblings {
+            checker.siblings.check_final_state(record, wall)?;
         }
-        if watch.has_elements() {
-            watch.elements.check_end(record)?;
+        if checker.has_elements() {
+            checker.elements.check_final_state(record)?;
         }
         ensure!(
-            watch.holds(record, watch.acknowledged.version, env),
+            checker.contains_version(record, checker.acknowledged.version, env),
             "key {key} ended with {:?}, but {:?} was acknowledged",
             record.base(),
-            watch.acknowledged.version
+            checker.acknowledged.version
         );
-        if watch.kind == Kind::Counter {
+        if checker.kind == KeyKind::Counter {
             let value = count(record).unwrap_or(i64::MIN);
             ensure!(
-                (watch.acknowledged.count..=watch.asked).contains(&value),
+                (checker.acknowledged.count..=checker.requested).contains(&value),
                 "counter {key} ended as {value}; {} was acknowledged, {} was requested",
-                watch.acknowledged.count,
-                watch.asked
+                checker.acknowledged.count,
+                checker.requested
             );
         }
         Ok(())
     }
 
     /// Compares the replicas of every key.
-    pub(crate) fn agreement(&self, keys: &[Key], nodes: &[Node], env: &Env) -> Agreement {
-        let mut agreement = Agreement::default();
+    pub(crate) fn convergence(&self, keys: &[Key], nodes: &[Node], env: &Env) -> ConvergenceCounts {
+        let mut convergence = ConvergenceCounts::default();
         for (index, key) in keys.iter().enumerate() {
             match self.check_equal(index, key, nodes, env) {
-                Ok(()) => agreement.equal += 1,
-                Err(_) => agreement.different += 1,
+                Ok(()) => convergence.equal += 1,
+                Err(_) => convergence.different += 1,
             }
         }
-        agreement
+        convergence
     }
 
     /// Checks that all replicas of `key` hold equivalent records.
     pub(crate) fn check_equal(&self, index: usize, key: &Key, nodes: &[Node], env: &Env) -> Verdict {
-        let hidden = env.hidden(key.key_ref().slot());
+        let gc_watermark = env.gc_watermark(key.key_ref().slot());
         let mut first: Option<(usize, Record)> = None;
         for &node in &self.key(index).replicas {
             // Replicas advance their GC watermarks at different times.
-            let record = nodes[node].holds(key.key_ref()).without_dead(hidden);
+            let record = nodes[node].stored_record(key.key_ref()).apply_gc_watermark(gc_watermark);
             match &first {
                 None => first = Some((node, record)),
                 Some((other, expected)) => ensure!(
-                    meaning(expected, key.key_ref()) == meaning(&record, key.key_ref()),
+                    normalize(expected, key.key_ref()) == normalize(&record, key.key_ref()),
                     "key {} differs: node {other} has {expected:?}, node {node} has {record:?}",
                     String::from_utf8_lossy(&key.name)
                 ),
@@ -80,22 +86,25 @@ impl Checkers {
 
 /// Normalizes a record by dropping the cells that its register has permanently superseded. A replica need not
 /// have them.
-pub(crate) fn meaning(record: &Record, key: KeyRef<'_>) -> Record {
+pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
     let base = record.base();
-    let void: Vec<u64> = record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
+    let superseded_actors: Vec<u64> =
+        record.counters().filter(|cell| cell.base < base).map(|cell| cell.actor).collect();
     // Nor does a replica need element tombstones, or the expiry of a collection without live elements.
     let elements = record.elements().filter(|elements| elements.kind().is_some());
     let mut builder = gyre_storage::RecordBuilder::default();
     for row in record.rows(key) {
-        let is_void = match row.cell {
+        let is_redundant = match row.cell {
             Cell::Register => false,
-            Cell::Counter { actor } => void.contains(&actor),
+            Cell::Counter { actor } => superseded_actors.contains(&actor),
             Cell::Siblings { actor } => record.sibling_cells().all(|cell| cell.actor != actor),
-            Cell::Element { place: Place::DEADLINE } => elements.is_none(),
-            Cell::Element { place } => place.kind == gyre_storage::Kind::Head || row.body == Body::Tombstone,
+            Cell::Element { id: ElementId::EXPIRY } => elements.is_none(),
+            Cell::Element { id: element_id } => {
+                element_id.kind == gyre_storage::ElementKind::Metadata || row.body == Body::Tombstone
+            }
             Cell::Patch => false,
         };
-        if !is_void {
+        if !is_redundant {
             builder.add(&row);
         }
     }

@@ -10,100 +10,104 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_cluster::level::Consistency;
-use gyre_collections::Answer;
-use gyre_storage::{Kind, Place, Record};
+use gyre_collections::CollectionReply;
+use gyre_storage::{ElementId, ElementKind, Record};
 
-use super::journal::last_word;
-use super::{Promised, Verdict, ensure};
-use crate::history::{Action, End, Operation};
+use super::journal::last_marker_tag;
+use super::{SurvivalGuarantee, Verdict, ensure};
+use crate::history::{Action, Operation, OperationStatus};
 
 /// The maximum number of members added to one key.
 const MEMBERS_MAX: usize = 300;
 
 /// The element ID of each member, by the tag of the operation that added it.
-type Places = BTreeMap<u64, Place>;
+type ElementIds = BTreeMap<u64, ElementId>;
 
 /// The additions and removals that a read must observe.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ElementFloor {
+pub(crate) struct ElementLowerBound {
     added: BTreeSet<u64>,
     removed: BTreeSet<u64>,
 }
 
-impl ElementFloor {
+impl ElementLowerBound {
     /// Keeps only the additions and removals that at least `count` of `records` reflect.
-    fn retain(&mut self, records: &[&Record], count: usize, places: &Places) {
-        let is_left =
-            |knows: &dyn Fn(&Record) -> bool| records.iter().filter(|record| knows(record)).count() >= count;
-        let shows = |record: &Record, member| {
-            let elements = record.elements();
-            elements.zip(places.get(&member)).is_some_and(|(elements, place)| elements.get(*place).is_some())
+    fn retain(&mut self, records: &[&Record], count: usize, element_ids: &ElementIds) {
+        let is_replicated = |has_seen: &dyn Fn(&Record) -> bool| {
+            records.iter().filter(|record| has_seen(record)).count() >= count
         };
-        self.added.retain(|member| is_left(&|record| knows(record, *member, places)));
-        self.removed
-            .retain(|member| is_left(&|record| knows(record, *member, places) && !shows(record, *member)));
+        let contains = |record: &Record, member| {
+            let elements = record.elements();
+            elements
+                .zip(element_ids.get(&member))
+                .is_some_and(|(elements, element_id)| elements.get(*element_id).is_some())
+        };
+        self.added.retain(|member| is_replicated(&|record| has_seen(record, *member, element_ids)));
+        self.removed.retain(|member| {
+            is_replicated(&|record| has_seen(record, *member, element_ids) && !contains(record, *member))
+        });
     }
 }
 
 /// The checker state of one set or queue.
 #[derive(Debug)]
-pub(crate) struct ElementWatch {
+pub(crate) struct ElementChecker {
     /// Members whose addition was requested.
-    asked: BTreeSet<u64>,
+    requested: BTreeSet<u64>,
     /// Members whose removal was requested, or that were popped.
-    condemned: BTreeSet<u64>,
+    removal_requested: BTreeSet<u64>,
     /// Pops with an unknown outcome.
-    unanswered: BTreeSet<u64>,
+    pops_in_doubt: BTreeSet<u64>,
     /// Members that were popped at consistency levels that guarantee at-most-once delivery.
-    given: BTreeSet<u64>,
+    delivered: BTreeSet<u64>,
     /// Index `h - 1` holds the operations that at least h replicas have applied.
-    by_holders: Vec<ElementFloor>,
+    by_holders: Vec<ElementLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
-    acknowledged: ElementFloor,
+    acknowledged: ElementLowerBound,
     /// Operations that at least two nodes had stored when they were acknowledged.
-    durable: ElementFloor,
+    durable: ElementLowerBound,
     /// Like `durable`, minus the operations that one of the two nodes has since lost.
-    held_twice: ElementFloor,
+    on_two_nodes: ElementLowerBound,
 }
 
-impl ElementWatch {
-    pub(crate) fn new(replicas: usize) -> ElementWatch {
-        ElementWatch {
-            asked: BTreeSet::new(),
-            condemned: BTreeSet::new(),
-            unanswered: BTreeSet::new(),
-            given: BTreeSet::new(),
-            by_holders: vec![ElementFloor::default(); replicas],
-            acknowledged: ElementFloor::default(),
-            durable: ElementFloor::default(),
-            held_twice: ElementFloor::default(),
+impl ElementChecker {
+    pub(crate) fn new(replicas: usize) -> ElementChecker {
+        ElementChecker {
+            requested: BTreeSet::new(),
+            removal_requested: BTreeSet::new(),
+            pops_in_doubt: BTreeSet::new(),
+            delivered: BTreeSet::new(),
+            by_holders: vec![ElementLowerBound::default(); replicas],
+            acknowledged: ElementLowerBound::default(),
+            durable: ElementLowerBound::default(),
+            on_two_nodes: ElementLowerBound::default(),
         }
     }
 
     /// Whether the key has reached its limit of added members.
     pub(crate) fn is_full(&self) -> bool {
-        self.asked.len() >= MEMBERS_MAX
+        self.requested.len() >= MEMBERS_MAX
     }
 
     /// Records that a node has started an operation.
     pub(crate) fn begin(&mut self, operation: &Operation) {
         match operation.action {
-            Action::AddMember | Action::Push { .. } => drop(self.asked.insert(operation.tag.0)),
-            Action::RemoveMember { of } => drop(self.condemned.insert(of.0)),
-            Action::Pop { .. } => drop(self.unanswered.insert(operation.tag.0)),
+            Action::AddMember | Action::Push { .. } => drop(self.requested.insert(operation.tag.0)),
+            Action::RemoveMember { of } => drop(self.removal_requested.insert(of.0)),
+            Action::Pop { .. } => drop(self.pops_in_doubt.insert(operation.tag.0)),
             _ => {}
         }
     }
 
     /// Records that an operation has ended.
     pub(crate) fn end(&mut self, operation: &Operation) {
-        if operation.end != End::TimedOut {
-            self.unanswered.remove(&operation.tag.0);
+        if operation.end != OperationStatus::TimedOut {
+            self.pops_in_doubt.remove(&operation.tag.0);
         }
     }
 
     /// The lower bound for a read of `needed` replicas.
-    pub(crate) fn floor(&self, needed: usize) -> ElementFloor {
+    pub(crate) fn lower_bound(&self, needed: usize) -> ElementLowerBound {
         let holders = self.by_holders.len().checked_sub(needed);
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
@@ -111,62 +115,76 @@ impl ElementWatch {
     /// Checks that a completed read may return `record`. If later operations may rely on the read, `holders` replicas now
     /// hold its result.
     pub(crate) fn read(&mut self, operation: &Operation, record: &Record, holders: Option<usize>) -> Verdict {
-        let shown = self.members(record).map_err(|what| format!("{what}\n{operation}"))?;
-        self.check_seen(operation, &shown)?;
-        for floor in self.by_holders.iter_mut().take(holders.unwrap_or_default()) {
-            floor.added.extend(&shown);
+        let visible = self.members(record).map_err(|message| format!("{message}\n{operation}"))?;
+        self.check_visible(operation, &visible)?;
+        for lower_bound in self.by_holders.iter_mut().take(holders.unwrap_or_default()) {
+            lower_bound.added.extend(&visible);
         }
         Ok(())
     }
 
     /// Records that an RMW was acknowledged with `reply`, and that `holders` replicas have applied it.
-    pub(crate) fn acknowledge(&mut self, operation: &Operation, answer: &Answer, holders: usize) -> Verdict {
-        let (member, is_added) = match (operation.action, answer) {
-            (Action::AddMember, Answer::Integer(1)) | (Action::Push { .. }, Answer::Integer(1..)) => {
-                (operation.tag.0, true)
+    pub(crate) fn acknowledge(
+        &mut self,
+        operation: &Operation,
+        reply: &CollectionReply,
+        holders: usize,
+    ) -> Verdict {
+        let (member, is_added) = match (operation.action, reply) {
+            (Action::AddMember, CollectionReply::Integer(1))
+            | (Action::Push { .. }, CollectionReply::Integer(1..)) => (operation.tag.0, true),
+            (Action::RemoveMember { of }, CollectionReply::Integer(1)) => (of.0, false),
+            (Action::RemoveMember { .. }, CollectionReply::Integer(0)) => return Ok(()),
+            (Action::Pop { .. }, CollectionReply::Bytes(value)) => (self.check_pop(operation, value)?, false),
+            (Action::Pop { .. }, CollectionReply::Nil) => {
+                return self.check_visible(operation, &BTreeSet::new());
             }
-            (Action::RemoveMember { of }, Answer::Integer(1)) => (of.0, false),
-            (Action::RemoveMember { .. }, Answer::Integer(0)) => return Ok(()),
-            (Action::Pop { .. }, Answer::Bytes(value)) => (self.popped(operation, value)?, false),
-            (Action::Pop { .. }, Answer::Nil) => return self.check_seen(operation, &BTreeSet::new()),
-            _ => return Err(format!("unexpected reply {answer:?}\n{operation}")),
+            _ => return Err(format!("unexpected reply {reply:?}\n{operation}")),
         };
-        ensure!(self.asked.contains(&member), "a member that was never added was removed\n{operation}");
+        ensure!(self.requested.contains(&member), "a member that was never added was removed\n{operation}");
         if operation.is_tainted {
             return Ok(());
         }
-        let learn = |floor: &mut ElementFloor| {
+        let record_in = |lower_bound: &mut ElementLowerBound| {
             if is_added {
-                floor.added.insert(member)
+                lower_bound.added.insert(member)
             } else {
-                floor.removed.insert(member)
+                lower_bound.removed.insert(member)
             };
         };
-        if operation.is_binding {
-            self.by_holders.iter_mut().take(holders).for_each(learn);
+        if operation.has_strict_quorum {
+            self.by_holders.iter_mut().take(holders).for_each(record_in);
         }
-        learn(&mut self.acknowledged);
+        record_in(&mut self.acknowledged);
         if holders >= 2 {
-            learn(&mut self.durable);
-            learn(&mut self.held_twice);
+            record_in(&mut self.durable);
+            record_in(&mut self.on_two_nodes);
         }
         Ok(())
     }
 
     /// Checks a pop that returned `value`, and returns the popped member.
-    fn popped(&mut self, operation: &Operation, value: &[u8]) -> Result<u64, String> {
-        let member = last_word(value).ok_or_else(|| format!("the pop returned the unknown value {value:?}\n{operation}"))?;
-        self.condemned.insert(member);
-        let is_back = operation.elements.as_ref().is_some_and(|floor| floor.removed.contains(&member));
-        ensure!(!is_back, "the pop returned member #{member}, which was removed before the pop started\n{operation}");
+    fn check_pop(&mut self, operation: &Operation, value: &[u8]) -> Result<u64, String> {
+        let member = last_marker_tag(value)
+            .ok_or_else(|| format!("the pop returned the unknown value {value:?}\n{operation}"))?;
+        self.removal_requested.insert(member);
+        let is_resurrected =
+            operation.elements.as_ref().is_some_and(|lower_bound| lower_bound.removed.contains(&member));
+        ensure!(
+            !is_resurrected,
+            "the pop returned member #{member}, which was removed before the pop started\n{operation}"
+        );
         let levels = operation.levels;
-        let is_serial = operation.is_promise() && levels.read.min(levels.write) >= Consistency::Quorum;
-        ensure!(!is_serial || self.given.insert(member), "member #{member} was popped twice\n{operation}");
+        let is_serial = operation.is_guarantee() && levels.read.min(levels.write) >= Consistency::Quorum;
+        ensure!(
+            !is_serial || self.delivered.insert(member),
+            "member #{member} was popped twice\n{operation}"
+        );
         Ok(member)
     }
 
     /// Checks the final state. `record` is the result of a read at ALL.
-    pub(crate) fn check_end(&self, record: &Record) -> Verdict {
+    pub(crate) fn check_final_state(&self, record: &Record) -> Verdict {
         self.check(&self.members(record)?, &self.acknowledged)
     }
 
@@ -175,40 +193,45 @@ impl ElementWatch {
     pub(crate) fn rows_lost(
         &mut self,
         records: &[Record],
-        anywhere: &[&Record],
-        promised: Promised,
-        places: &Places,
+        node_records: &[&Record],
+        guaranteed: SurvivalGuarantee,
+        element_ids: &ElementIds,
     ) -> Verdict {
-        self.given.clear();
+        self.delivered.clear();
         for holders in 1..=self.by_holders.len() {
-            self.by_holders[holders - 1].retain(&records.iter().collect::<Vec<&Record>>(), holders, places);
+            self.by_holders[holders - 1].retain(
+                &records.iter().collect::<Vec<&Record>>(),
+                holders,
+                element_ids,
+            );
         }
-        let promised = match promised {
-            Promised::HeldTwice => Some(&self.held_twice),
-            Promised::Durable => Some(&self.durable),
-            Promised::Nothing => None,
+        let guaranteed = match guaranteed {
+            SurvivalGuarantee::OnTwoNodes => Some(&self.on_two_nodes),
+            SurvivalGuarantee::Durable => Some(&self.durable),
+            SurvivalGuarantee::Nothing => None,
         };
-        if let Some(floor) = promised {
+        if let Some(lower_bound) = guaranteed {
             // The tombstone of a removed member is eventually purged.
-            let is_there = |member: &u64| anywhere.iter().any(|record| knows(record, *member, places));
-            self.check_lost(floor, is_there).map_err(|what| {
-                format!("data loss on one node lost writes that two nodes had acknowledged: {what}")
+            let is_present =
+                |member: &u64| node_records.iter().any(|record| has_seen(record, *member, element_ids));
+            self.check_lost(lower_bound, is_present).map_err(|message| {
+                format!("data loss on one node lost writes that two nodes had acknowledged: {message}")
             })?;
         }
-        self.acknowledged.retain(anywhere, 1, places);
-        self.durable.retain(anywhere, 1, places);
-        self.held_twice.retain(anywhere, 2, places);
+        self.acknowledged.retain(node_records, 1, element_ids);
+        self.durable.retain(node_records, 1, element_ids);
+        self.on_two_nodes.retain(node_records, 2, element_ids);
         Ok(())
     }
 
     /// The live members of `record`.
     fn members(&self, record: &Record) -> Result<BTreeSet<u64>, String> {
-        let (mut members, kinds) = (BTreeSet::new(), [Kind::Set, Kind::List]);
+        let (mut members, kinds) = (BTreeSet::new(), [ElementKind::Set, ElementKind::List]);
         let elements = record.elements().into_iter();
         for element in elements.flat_map(|elements| kinds.into_iter().flat_map(|kind| elements.iter(kind, 0)))
         {
-            let member = last_word(element.name()).or_else(|| last_word(element.value()));
-            let Some(member) = member.filter(|member| self.asked.contains(member)) else {
+            let member = last_marker_tag(element.name()).or_else(|| last_marker_tag(element.value()));
+            let Some(member) = member.filter(|member| self.requested.contains(member)) else {
                 return Err(format!("found a member that was never added: {element:?}"));
             };
             ensure!(members.insert(member), "member #{member} occurs twice");
@@ -217,23 +240,28 @@ impl ElementWatch {
     }
 
     /// Checks that `visible` is a valid result, given the operation's lower bound.
-    fn check_seen(&self, operation: &Operation, shown: &BTreeSet<u64>) -> Verdict {
-        let floor = operation.elements.as_deref();
-        floor.map_or(Ok(()), |floor| self.check(shown, floor)).map_err(|what| format!("{what}\n{operation}"))
+    fn check_visible(&self, operation: &Operation, visible: &BTreeSet<u64>) -> Verdict {
+        let lower_bound = operation.elements.as_deref();
+        lower_bound
+            .map_or(Ok(()), |lower_bound| self.check(visible, lower_bound))
+            .map_err(|message| format!("{message}\n{operation}"))
     }
 
-    fn check(&self, shown: &BTreeSet<u64>, floor: &ElementFloor) -> Verdict {
-        self.check_lost(floor, |member| shown.contains(member))?;
-        let back = floor.removed.iter().find(|member| shown.contains(member));
-        ensure!(back.is_none(), "member #{back:?} was resurrected: {shown:?}");
+    fn check(&self, visible: &BTreeSet<u64>, lower_bound: &ElementLowerBound) -> Verdict {
+        self.check_lost(lower_bound, |member| visible.contains(member))?;
+        let resurrected = lower_bound.removed.iter().find(|member| visible.contains(member));
+        ensure!(resurrected.is_none(), "member #{resurrected:?} was resurrected: {visible:?}");
         Ok(())
     }
 
     /// Checks that every missing member was removed by a client, or may have been.
-    fn check_lost(&self, floor: &ElementFloor, is_there: impl Fn(&u64) -> bool) -> Verdict {
-        let lost = floor.added.iter().filter(|member| !self.condemned.contains(member) && !is_there(member));
+    fn check_lost(&self, lower_bound: &ElementLowerBound, is_present: impl Fn(&u64) -> bool) -> Verdict {
+        let lost = lower_bound
+            .added
+            .iter()
+            .filter(|member| !self.removal_requested.contains(member) && !is_present(member));
         let lost: Vec<&u64> = lost.collect();
-        let in_doubt = self.unanswered.len();
+        let in_doubt = self.pops_in_doubt.len();
         ensure!(
             lost.len() <= in_doubt,
             "members {lost:?} are lost: no client removed them, and only {in_doubt} pops are in doubt"
@@ -243,9 +271,9 @@ impl ElementWatch {
 }
 
 /// Whether `record` derives from a state that contained `member`.
-fn knows(record: &Record, member: u64, places: &Places) -> bool {
-    let elements = record.elements().zip(places.get(&member));
-    elements.is_some_and(|(elements, place)| {
-        elements.version_of(*place).is_some() || elements.is_below_watermark(*place)
+fn has_seen(record: &Record, member: u64, element_ids: &ElementIds) -> bool {
+    let elements = record.elements().zip(element_ids.get(&member));
+    elements.is_some_and(|(elements, element_id)| {
+        elements.version_of(*element_id).is_some() || elements.is_below_watermark(*element_id)
     })
 }

@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use gyre_cluster::clock::CLOCK_DRIFT_MS_MAX;
 use gyre_storage::siblings::{Dot, Sibling, SiblingSet};
 use gyre_storage::{
-    Body, Cell, Hlc, KeyRef, Kind, Patch, PatchedElement, Place, Record, Row, UnixMillis, Version,
+    Body, Cell, ElementId, ElementKind, Hlc, KeyRef, Patch, PatchedElement, Record, Row, UnixMillis, Version,
 };
 
 use crate::history::Key;
 use crate::node::node_id;
-use crate::plan::Plan;
+use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 use crate::random::mix;
 
@@ -21,11 +21,11 @@ const CLOCK_MARK_LEAD_MS: u64 = 400;
 /// No operation may write this long after its client received the outcome. A primary may start it for as long
 /// as the forwarding node may have waited, measured on skewed clocks, and it may then take as long as any
 /// operation.
-const BEGUN_LATE: Micros = 8 * SECOND;
+const LATE_WRITE_DELAY_MAX: Micros = 8 * SECOND;
 
 /// The journal entry of a row.
 #[derive(Clone, Copy, Debug)]
-struct Fact {
+struct JournalEntry {
     content: u64,
     expiry_ms: Option<u64>,
     is_tombstone: bool,
@@ -35,16 +35,16 @@ struct Fact {
 #[derive(Default)]
 struct KeyRows {
     /// By cell and version.
-    rows: BTreeMap<(Cell, Version), Fact>,
+    rows: BTreeMap<(Cell, Version), JournalEntry>,
     /// For each operation, the lowest version of a row whose value ends with its tag. There are two such rows
     /// if one node's CAS was not accepted and another node executed the operation instead.
-    by_word: BTreeMap<u64, Version>,
+    versions_by_tag: BTreeMap<u64, Version>,
     /// The dot of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
     /// The hash of each sibling's value.
     siblings: BTreeMap<Dot, u64>,
     /// The ID of the element that each operation added.
-    places: BTreeMap<u64, Place>,
+    element_ids: BTreeMap<u64, ElementId>,
 }
 
 /// All rows, by key.
@@ -56,103 +56,112 @@ pub(crate) struct Journal {
     /// restarts.
     acknowledged: BTreeMap<(usize, usize), Version>,
     /// Whether every node has used approximately the correct time so far.
-    are_times_right: bool,
+    is_time_correct: bool,
     /// The versions reserved by in-flight RMWs, by key.
     reserved: BTreeSet<(usize, Version)>,
     violation: Option<String>,
-    stamps: u64,
+    rows_created: u64,
     /// The flush versions, each of which acts as a tombstone for all keys.
-    horizons: BTreeSet<Version>,
+    flush_versions: BTreeSet<Version>,
     /// The end times of operations with an unknown outcome.
     in_doubt: BTreeMap<u64, Micros>,
 }
 
 impl Journal {
-    pub(crate) fn new(plan: &Plan) -> Journal {
+    pub(crate) fn new(plan: &RunPlan) -> Journal {
         Journal {
             keys: std::iter::repeat_with(KeyRows::default).take(plan.keys.len()).collect(),
             known: BTreeMap::new(),
             reserved: BTreeSet::new(),
             acknowledged: BTreeMap::new(),
-            are_times_right: plan.are_most_clocks_right(),
+            is_time_correct: plan.are_most_clocks_correct(),
             violation: None,
-            stamps: 0,
-            horizons: BTreeSet::new(),
+            rows_created: 0,
+            flush_versions: BTreeSet::new(),
             in_doubt: BTreeMap::new(),
         }
     }
 
     /// Records that an operation ended at `now` with an unknown outcome.
-    pub(crate) fn doubted(&mut self, word: u64, now: Micros) {
-        self.in_doubt.insert(word, now);
+    pub(crate) fn record_in_doubt(&mut self, tag: u64, now: Micros) {
+        self.in_doubt.insert(tag, now);
     }
 
     /// Records that `node` has reserved `version` for the write, if any, that results from its current read
     /// of `key`.
     pub(crate) fn reserved(&mut self, node: usize, key: KeyRef<'_>, version: Version) {
         if let Some(key) = Key::index_of(key.key).filter(|_| version.node == node_id(node).0) {
-            self.stamp(node, key, version);
+            self.check_new_version(node, key, version);
             self.reserved.insert((key, version));
         }
     }
 
-    fn stamp(&mut self, node: usize, key: usize, version: Version) {
+    fn check_new_version(&mut self, node: usize, key: usize, version: Version) {
         let known = self.known.entry((node, key)).or_default();
         let before = std::mem::replace(known, version.max(*known));
         if version <= before {
-            let what = format!(
+            let message = format!(
                 "node {node} assigned {version:?} to key {key} after it had assigned or returned {before:?}"
             );
-            self.violated(what);
+            self.violated(message);
         }
     }
 
     /// Records that `node`, as coordinator, sends or stores a row: either a new row created at `now`, or a
     /// known row for a repair. `latest_wall_ms` is the highest reading of the node's wall clock so far.
-    pub(crate) fn stamped(&mut self, row: &Row<'_>, node: usize, latest_wall_ms: u64, now: Micros) {
+    pub(crate) fn record_sent(&mut self, row: &Row<'_>, node: usize, latest_wall_ms: u64, now: Micros) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
-        let place = (row.cell, row.version);
-        if self.keys[key].rows.contains_key(&place) {
+        let element_id = (row.cell, row.version);
+        if self.keys[key].rows.contains_key(&element_id) {
             return self.received(row);
         }
         let name = || String::from_utf8_lossy(row.key.key);
         if row.version.node != node_id(node).0 {
-            return self.violated(format!("node {node} created a row of {} with another node's version: {row:?}", name()));
+            return self.violated(format!(
+                "node {node} created a row of {} with another node's version: {row:?}",
+                name()
+            ));
         }
         let bound_ms = latest_wall_ms + CLOCK_DRIFT_MS_MAX + CLOCK_MARK_LEAD_MS;
-        if self.are_times_right && row.version.hlc.millis() > bound_ms {
-            return self.violated(format!("node {node} created {row:?}, but its clock allows at most {bound_ms} ms"));
+        if self.is_time_correct && row.version.hlc.millis() > bound_ms {
+            return self.violated(format!(
+                "node {node} created {row:?}, but its clock allows at most {bound_ms} ms"
+            ));
         }
         if !self.reserved.remove(&(key, row.version)) {
-            self.stamp(node, key, row.version);
+            self.check_new_version(node, key, row.version);
         }
-        self.stamps += 1;
+        self.rows_created += 1;
         let rows = &mut self.keys[key];
-        rows.rows.insert(place, fact(row));
+        rows.rows.insert(element_id, journal_entry(row));
         if let (Cell::Patch, Body::Value(patch)) = (row.cell, row.body) {
-            for PatchedElement { place, version, content } in
+            for PatchedElement { id: element_id, version, content } in
                 Patch::read(patch, row.version).expect("a sent patch is well-formed")
             {
-                let (cell, body) = (Cell::Element { place }, content.map_or(Body::Tombstone, Body::Value));
-                rows.rows.insert((cell, version), fact(&Row { cell, version, body, ..*row }));
+                let (cell, body) =
+                    (Cell::Element { id: element_id }, content.map_or(Body::Tombstone, Body::Value));
+                rows.rows.insert((cell, version), journal_entry(&Row { cell, version, body, ..*row }));
             }
         }
-        if let Some(word) = word_written(row) {
-            let known = rows.by_word.get(&word).copied();
-            rows.by_word.insert(word, known.map_or(row.version, |known| known.min(row.version)));
+        if let Some(tag) = writer_tag(row) {
+            let known = rows.versions_by_tag.get(&tag).copied();
+            rows.versions_by_tag.insert(tag, known.map_or(row.version, |known| known.min(row.version)));
             // GETEX converts a sibling into a register.
-            let is_done_now = known.is_none() && !rows.dots.contains_key(&word);
-            let is_late = self.in_doubt.get(&word).is_some_and(|ended_at| ended_at + BEGUN_LATE < now);
-            if is_done_now && is_late && self.are_times_right {
-                self.violated(format!("node {node} executed #{word} long after its client timed out: {row:?}"));
+            let is_first_execution = known.is_none() && !rows.dots.contains_key(&tag);
+            let is_late =
+                self.in_doubt.get(&tag).is_some_and(|ended_at| ended_at + LATE_WRITE_DELAY_MAX < now);
+            if is_first_execution && is_late && self.is_time_correct {
+                self.violated(format!(
+                    "node {node} executed #{tag} long after its client timed out: {row:?}"
+                ));
             }
         }
         let rows = &mut self.keys[key];
         if let Body::Siblings { set, .. } = row.body {
             let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             for sibling in set.siblings() {
-                if let Some(word) = last_word(sibling.value) {
-                    rows.dots.entry(word).or_insert(sibling.dot);
+                if let Some(tag) = last_marker_tag(sibling.value) {
+                    rows.dots.entry(tag).or_insert(sibling.dot);
                 }
                 rows.siblings.entry(sibling.dot).or_insert(hash_of(sibling.value));
             }
@@ -161,13 +170,15 @@ impl Journal {
     }
 
     /// Records the version of a flush.
-    pub(crate) fn flushed(&mut self, horizon: Version) {
-        self.horizons.insert(horizon);
+    pub(crate) fn flushed(&mut self, flush_version: Version) {
+        self.flush_versions.insert(flush_version);
     }
 
     /// Whether `row` is a tombstone that results from a flush.
     fn is_flush(&self, row: &Row<'_>) -> bool {
-        row.cell == Cell::Register && row.body == Body::Tombstone && self.horizons.contains(&row.version)
+        row.cell == Cell::Register
+            && row.body == Body::Tombstone
+            && self.flush_versions.contains(&row.version)
     }
 
     /// The dots of all siblings of a key, by the operations that wrote them.
@@ -176,8 +187,8 @@ impl Journal {
     }
 
     /// The IDs of a key's current and former elements, by the operations that added them.
-    pub(crate) fn places(&self, key: usize) -> &BTreeMap<u64, Place> {
-        &self.keys[key].places
+    pub(crate) fn element_ids(&self, key: usize) -> &BTreeMap<u64, ElementId> {
+        &self.keys[key].element_ids
     }
 
     /// Records that a node stores `row`. An element that is only proposed may end up with a different ID.
@@ -186,21 +197,25 @@ impl Journal {
         else {
             return;
         };
-        for PatchedElement { place, content, .. } in Patch::read(patch, row.version).unwrap_or_default() {
-            let word = content.and_then(last_word);
-            self.keys[key].places.extend(word.map(|word| (word, place)));
+        for PatchedElement { id: element_id, content, .. } in
+            Patch::read(patch, row.version).unwrap_or_default()
+        {
+            let tag = content.and_then(last_marker_tag);
+            self.keys[key].element_ids.extend(tag.map(|tag| (tag, element_id)));
         }
     }
 
     /// Checks a row that a replica receives against the journal.
     pub(crate) fn received(&mut self, row: &Row<'_>) {
         let Some(key) = Key::index_of(row.key.key).filter(|_| !self.is_flush(row)) else { return };
-        let fact = self.keys[key].rows.get(&(row.cell, row.version));
-        let is_swept = |fact: &Fact| {
+        let journal_entry = self.keys[key].rows.get(&(row.cell, row.version));
+        let is_swept = |journal_entry: &JournalEntry| {
             matches!(row.body, Body::Tombstone)
-                && fact.expiry_ms.is_some_and(|at| row.expiry == Some(UnixMillis(at)))
+                && journal_entry.expiry_ms.is_some_and(|at| row.expiry == Some(UnixMillis(at)))
         };
-        if fact.is_none_or(|fact| fact.content != content(row) && !is_swept(fact)) {
+        if journal_entry
+            .is_none_or(|journal_entry| journal_entry.content != content(row) && !is_swept(journal_entry))
+        {
             self.violated(format!(
                 "found a row that no operation wrote: {row:?} of {}",
                 String::from_utf8_lossy(row.key.key)
@@ -223,7 +238,7 @@ impl Journal {
     }
 
     /// Records that `node` returned `record` to a client.
-    pub(crate) fn shown(&mut self, key_ref: KeyRef<'_>, record: &Record, node: usize) {
+    pub(crate) fn record_returned(&mut self, key_ref: KeyRef<'_>, record: &Record, node: usize) {
         let Some(key) = Key::index_of(key_ref.key) else { return };
         record.rows(key_ref).for_each(|row| self.received(&row));
         let known = self.known.entry((node, key)).or_default();
@@ -241,24 +256,24 @@ impl Journal {
     /// Records that a node has stopped. Rows that it returned to clients need not be in its store, but its
     /// future versions must exceed all that it has acknowledged.
     pub(crate) fn stopped(&mut self, node: usize) {
-        self.known.retain(|(of, _), _| *of != node);
-        self.known.extend(self.acknowledged.iter().filter(|((of, _), _)| *of == node));
+        self.known.retain(|(owner, _), _| *owner != node);
+        self.known.extend(self.acknowledged.iter().filter(|((owner, _), _)| *owner == node));
     }
 
     /// Records that a node has lost its unsynced data, which may include its clock mark.
     pub(crate) fn clock_lost(&mut self, node: usize) {
-        self.known.retain(|(of, _), _| *of != node);
-        self.acknowledged.retain(|(of, _), _| *of != node);
+        self.known.retain(|(owner, _), _| *owner != node);
+        self.acknowledged.retain(|(owner, _), _| *owner != node);
     }
 
     /// Records that a node uses a wrong time, for a reason that no node could detect.
-    pub(crate) fn strayed(&mut self) {
-        self.are_times_right = false;
+    pub(crate) fn record_clock_error(&mut self) {
+        self.is_time_correct = false;
     }
 
     /// The version of the row that an operation wrote, if it wrote a value.
-    pub(crate) fn version_of(&self, key: usize, word: u64) -> Option<Version> {
-        self.keys[key].by_word.get(&word).copied()
+    pub(crate) fn version_of(&self, key: usize, tag: u64) -> Option<Version> {
+        self.keys[key].versions_by_tag.get(&tag).copied()
     }
 
     /// The expiry of a register row.
@@ -268,23 +283,25 @@ impl Journal {
 
     /// Whether the register row of `version`, or a later row, is a deletion at or below the given GC
     /// watermark, or is a sibling row that may have been deleted.
-    pub(crate) fn is_dead(&self, key: usize, version: Version, horizon: Hlc) -> bool {
-        let is_over = |fact: &Fact| {
-            fact.is_tombstone || fact.is_sibling || fact.expiry_ms.is_some_and(|at| at <= horizon.millis())
+    pub(crate) fn is_dead(&self, key: usize, version: Version, gc_watermark: Hlc) -> bool {
+        let is_deletion = |journal_entry: &JournalEntry| {
+            journal_entry.is_tombstone
+                || journal_entry.is_sibling
+                || journal_entry.expiry_ms.is_some_and(|at| at <= gc_watermark.millis())
         };
         let rows = self.keys[key].rows.iter();
-        let mut later = rows.filter(|((_, at), _)| *at >= version && at.hlc <= horizon);
-        version.hlc <= horizon && later.any(|(_, fact)| is_over(fact))
+        let mut later = rows.filter(|((_, at), _)| *at >= version && at.hlc <= gc_watermark);
+        version.hlc <= gc_watermark && later.any(|(_, journal_entry)| is_deletion(journal_entry))
     }
 
     /// The number of rows created.
-    pub(crate) fn stamps(&self) -> u64 {
-        self.stamps
+    pub(crate) fn rows_created(&self) -> u64 {
+        self.rows_created
     }
 
     /// Records an invariant violation on a node.
-    pub(crate) fn violated(&mut self, what: String) {
-        self.violation.get_or_insert(what);
+    pub(crate) fn violated(&mut self, message: String) {
+        self.violation.get_or_insert(message);
     }
 
     /// Takes the first violation.
@@ -293,8 +310,8 @@ impl Journal {
     }
 }
 
-fn fact(row: &Row<'_>) -> Fact {
-    Fact {
+fn journal_entry(row: &Row<'_>) -> JournalEntry {
+    JournalEntry {
         content: content(row),
         expiry_ms: row.expiry.map(|at| at.0),
         is_tombstone: row.body == Body::Tombstone,
@@ -306,14 +323,14 @@ fn content(row: &Row<'_>) -> u64 {
     let expiry = row.expiry.map_or(0, |at| at.0 + 1);
     match row.body {
         Body::Tombstone => mix(1),
-        Body::Value(value) | Body::Formed(_, value) => mix(expiry ^ 2) ^ hash_of(value),
+        Body::Value(value) | Body::ValueWithEncoding(_, value) => mix(expiry ^ 2) ^ hash_of(value),
         // Hash everything except the values, which may be swept individually.
         Body::Siblings { base, set } => {
             let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             let seen = set.seen().iter().map(|dot| (dot, 0));
-            let held = set.siblings().iter().map(|s| (s.dot, 1 + s.expiry.map_or(0, |at| at.0 + 1)));
-            seen.chain(held).fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, about)| {
-                mix(mix(mix(hash ^ dot.actor) ^ dot.event) ^ about)
+            let live = set.siblings().iter().map(|s| (s.dot, 1 + s.expiry.map_or(0, |at| at.0 + 1)));
+            seen.chain(live).fold(mix(4 ^ base.hlc.0) ^ base.node, |hash, (dot, detail)| {
+                mix(mix(mix(hash ^ dot.actor) ^ dot.event) ^ detail)
             })
         }
         Body::Counter { base, sum } => mix(mix(mix(3 ^ base.hlc.0) ^ base.node) ^ sum as u64),
@@ -328,36 +345,37 @@ fn hash_of(value: &[u8]) -> u64 {
 }
 
 /// The marker that operation `tag` writes into a value.
-pub(crate) fn word(tag: u64) -> String {
+pub(crate) fn marker(tag: u64) -> String {
     format!("#{tag};")
 }
 
 /// The operation that wrote `row`, if the row has its marker.
-fn word_written(row: &Row<'_>) -> Option<u64> {
+fn writer_tag(row: &Row<'_>) -> Option<u64> {
     match (row.cell, row.body) {
         // The headers of a patch may contain any byte, and may divide a marker between two chunks of a long string.
         (Cell::Patch, Body::Value(patch)) => {
-            let elements =
-                Patch::read(patch, row.version)?.into_iter().filter(|new| new.place.kind != Kind::Head);
+            let elements = Patch::read(patch, row.version)?
+                .into_iter()
+                .filter(|new| new.id.kind != ElementKind::Metadata);
             let contents: Vec<&[u8]> = elements.filter_map(|new| new.content?.get(1..)).collect();
-            last_word(&contents.concat())
+            last_marker_tag(&contents.concat())
         }
-        (_, Body::Value(value) | Body::Formed(_, value)) => last_word(value),
+        (_, Body::Value(value) | Body::ValueWithEncoding(_, value)) => last_marker_tag(value),
         _ => None,
     }
 }
 
 /// The tag of the last marker in `value`.
-pub(crate) fn last_word(value: &[u8]) -> Option<u64> {
+pub(crate) fn last_marker_tag(value: &[u8]) -> Option<u64> {
     let start = value.iter().rposition(|&byte| byte == b'#')? + 1;
     let end = start + value[start..].iter().position(|&byte| byte == b';')?;
     std::str::from_utf8(&value[start..end]).ok()?.parse().ok()
 }
 
 /// The tags of all markers in `value`, in order.
-pub(crate) fn words(value: &[u8]) -> Vec<u64> {
+pub(crate) fn marker_tags(value: &[u8]) -> Vec<u64> {
     let text = String::from_utf8_lossy(value);
-    text.split('#').skip(1).filter_map(|word| word.split(';').next()?.parse().ok()).collect()
+    text.split('#').skip(1).filter_map(|piece| piece.split(';').next()?.parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -365,10 +383,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_found_again() {
-        let value = format!("{}{}{}...", word(4), word(19), word(7)).into_bytes();
-        assert_eq!(last_word(&value), Some(7));
-        assert_eq!(words(&value), [4, 19, 7]);
-        assert_eq!((last_word(b"12"), words(b"12").len()), (None, 0));
+    fn markers_round_trip() {
+        let value = format!("{}{}{}...", marker(4), marker(19), marker(7)).into_bytes();
+        assert_eq!(last_marker_tag(&value), Some(7));
+        assert_eq!(marker_tags(&value), [4, 19, 7]);
+        assert_eq!((last_marker_tag(b"12"), marker_tags(b"12").len()), (None, 0));
     }
 }

@@ -6,54 +6,54 @@
 
 pub(crate) mod convergence;
 mod elements;
-pub(crate) mod held;
+pub(crate) mod handoff;
 pub(crate) mod journal;
 mod key;
-mod linear;
-mod modifies;
+mod linearizability;
 mod order;
-pub(crate) mod owed;
+pub(crate) mod quorum;
 pub(crate) mod receipts;
+mod rmw;
 mod siblings;
 
 use std::sync::Arc;
 
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_cluster::message::Levels;
-use gyre_cluster::modify::{ModifyError, ModifyReply};
 use gyre_cluster::outcome::{Failure, Outcome};
 use gyre_cluster::ring::Ring;
+use gyre_cluster::rmw::{RmwError, RmwReply};
 use gyre_storage::{FsyncPolicy, Record, UnixMillis, Version};
 
-pub(crate) use elements::ElementFloor;
-pub(crate) use held::Floor;
-pub(crate) use key::KeyWatch;
-pub(crate) use siblings::SiblingFloor;
+pub(crate) use elements::ElementLowerBound;
+pub(crate) use key::KeyChecker;
+pub(crate) use quorum::LowerBound;
+pub(crate) use siblings::SiblingLowerBound;
 
-use crate::history::{Action, End, Key, Kind, Operation};
-use crate::plan::Plan;
-use crate::surroundings::Env;
-use elements::ElementWatch;
-use held::Held;
-use linear::LinearWatch;
-use modifies::{LockWatch, LogWatch, SequenceWatch};
-use order::OrderWatch;
-use siblings::SiblingWatch;
+use crate::environment::Env;
+use crate::history::{Action, Key, KeyKind, Operation, OperationStatus};
+use crate::plan::RunPlan;
+use elements::ElementChecker;
+use linearizability::LinearizabilityChecker;
+use order::OrderChecker;
+use quorum::QuorumBounds;
+use rmw::{LockChecker, LogChecker, SequenceChecker};
+use siblings::SiblingChecker;
 
 /// The maximum number of appends to one log key.
-const LOG_WORDS_MAX: usize = 500;
+const LOG_APPENDS_MAX: usize = 500;
 
 /// The consistency level of all flushes.
 pub(crate) const FLUSH_LEVEL: Consistency = Consistency::Quorum;
 
 /// All checkers that inspect operations.
 pub(crate) struct Checkers {
-    keys: Vec<KeyWatch>,
+    keys: Vec<KeyChecker>,
     /// Whether all wall clocks stay within the allowed drift of each other.
     clocks_are_close: bool,
     /// The number of acknowledged writes that lost to earlier ones, because most clocks were wrong or a node
     /// started with too few peers.
-    pub(crate) overtaken: u64,
+    pub(crate) superseded_writes: u64,
     /// Whether every node has reached every other in time so far, so that read-modify-writes are serial and
     /// no fallback is used.
     is_serial: bool,
@@ -63,7 +63,7 @@ type Verdict = Result<(), String>;
 
 /// The cause of data loss on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Loss {
+pub(crate) enum DataLoss {
     /// A power failure, which loses unsynced data.
     Power,
     /// The loss of the whole disk.
@@ -72,20 +72,20 @@ pub(crate) enum Loss {
 
 /// The writes that must survive on some node after one machine has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Promised {
+enum SurvivalGuarantee {
     /// Writes that two nodes held from their acknowledgment until now.
-    HeldTwice,
+    OnTwoNodes,
     /// Writes that two nodes had stored when they were acknowledged. No two nodes lose rows from the same
     /// second.
     Durable,
     Nothing,
 }
 
-fn promised_by(loss: Loss, fsync: FsyncPolicy) -> Promised {
+fn guarantee_after(loss: DataLoss, fsync: FsyncPolicy) -> SurvivalGuarantee {
     match (loss, fsync) {
-        (Loss::Disk, _) => Promised::HeldTwice,
-        (Loss::Power, FsyncPolicy::No) => Promised::Nothing,
-        (Loss::Power, _) => Promised::Durable,
+        (DataLoss::Disk, _) => SurvivalGuarantee::OnTwoNodes,
+        (DataLoss::Power, FsyncPolicy::No) => SurvivalGuarantee::Nothing,
+        (DataLoss::Power, _) => SurvivalGuarantee::Durable,
     }
 }
 
@@ -100,81 +100,82 @@ macro_rules! ensure {
 pub(crate) use ensure;
 
 impl Checkers {
-    pub(crate) fn new(plan: &Plan, ring: &Arc<Ring>, env: &Env) -> Checkers {
-        let watch = |(index, key): (usize, &Key)| {
+    pub(crate) fn new(plan: &RunPlan, ring: &Arc<Ring>, env: &Env) -> Checkers {
+        let checker = |(index, key): (usize, &Key)| {
             let ids = ring.replicas(key.key_ref().slot());
-            let replicas: Vec<usize> = ids.iter().map(|id| env.names[id]).collect();
-            KeyWatch {
+            let replicas: Vec<usize> = ids.iter().map(|id| env.node_indices[id]).collect();
+            KeyChecker {
                 kind: key.kind,
                 index,
                 slot: key.key_ref().slot(),
-                settled: Vec::new(),
-                held: Held::new(replicas.len()),
-                siblings: SiblingWatch::new(replicas.len()),
-                elements: ElementWatch::new(replicas.len()),
+                acknowledged_versions: Vec::new(),
+                bounds: QuorumBounds::new(replicas.len()),
+                siblings: SiblingChecker::new(replicas.len()),
+                elements: ElementChecker::new(replicas.len()),
                 replicas,
-                acknowledged: Floor::default(),
+                acknowledged: LowerBound::default(),
                 flushed: Version::ZERO,
                 durable: Version::ZERO,
-                held_twice: Version::ZERO,
-                asked: 0,
+                on_two_nodes: Version::ZERO,
+                requested: 0,
                 is_strict: true,
-                log: LogWatch::default(),
-                lock: LockWatch::default(),
-                sequence: SequenceWatch::default(),
-                order: OrderWatch::default(),
-                linear: LinearWatch::default(),
+                log: LogChecker::default(),
+                lock: LockChecker::default(),
+                sequence: SequenceChecker::default(),
+                order: OrderChecker::default(),
+                linearizability: LinearizabilityChecker::default(),
             }
         };
         Checkers {
-            keys: plan.keys.iter().enumerate().map(watch).collect(),
+            keys: plan.keys.iter().enumerate().map(checker).collect(),
             clocks_are_close: plan.clocks_are_close(),
-            overtaken: 0,
-            is_serial: plan.is_calm(),
+            superseded_writes: 0,
+            is_serial: plan.is_fault_free(),
         }
     }
 
     /// Updates the replicas of each key after a ring change.
-    pub(crate) fn follow(&mut self, ring: &Ring, env: &Env) {
+    pub(crate) fn update_replicas(&mut self, ring: &Ring, env: &Env) {
         for key in &mut self.keys {
-            key.replicas = ring.replicas(key.slot).iter().map(|id| env.names[id]).collect();
+            key.replicas = ring.replicas(key.slot).iter().map(|id| env.node_indices[id]).collect();
         }
     }
 
-    pub(crate) fn key(&self, key: usize) -> &KeyWatch {
+    pub(crate) fn key(&self, key: usize) -> &KeyChecker {
         &self.keys[key]
     }
 
     /// The minimum version of a key that every read at STRICT QUORUM returns.
-    pub(crate) fn strictly_seen(&self, key: usize) -> Version {
-        let watch = &self.keys[key];
-        watch.held.seen_by(watch.needed(FLUSH_LEVEL)).version
+    pub(crate) fn strict_read_lower_bound(&self, key: usize) -> Version {
+        let checker = &self.keys[key];
+        checker.bounds.visible_to_read(checker.needed(FLUSH_LEVEL)).version
     }
 
     /// Whether the key has reached its limit for this kind of operation. Each row of a log contains the whole
     /// log, and the sibling checker's state grows with each write.
     pub(crate) fn is_full(&self, key: usize, action: Action) -> bool {
-        let watch = &self.keys[key];
+        let checker = &self.keys[key];
         match action {
-            Action::Append => watch.kind == Kind::Log && watch.log.asked >= LOG_WORDS_MAX,
-            Action::SetSibling { .. } | Action::DeleteSiblings { .. } => watch.siblings.is_full(),
-            Action::AddMember | Action::Push { .. } => watch.elements.is_full(),
+            Action::Append => checker.kind == KeyKind::Log && checker.log.requested >= LOG_APPENDS_MAX,
+            Action::SetSibling { .. } | Action::DeleteSiblings { .. } => checker.siblings.is_full(),
+            Action::AddMember | Action::Push { .. } => checker.elements.is_full(),
             _ => false,
         }
     }
 
     /// The versions known to be written for the keys of database `db`. A flush that starts now must delete
     /// them.
-    pub(crate) fn known(&self, keys: &[Key], db: u8) -> Vec<(usize, Version)> {
-        let is_there = |key: &usize| keys[*key].db == db;
-        let known =
-            |key: usize| (key, self.keys[key].held.seen_by(self.keys[key].needed(FLUSH_LEVEL)).version);
-        (0..keys.len()).filter(is_there).map(known).collect()
+    pub(crate) fn known_versions(&self, keys: &[Key], db: u8) -> Vec<(usize, Version)> {
+        let is_in_database = |key: &usize| keys[*key].db == db;
+        let known_versions = |key: usize| {
+            (key, self.keys[key].bounds.visible_to_read(self.keys[key].needed(FLUSH_LEVEL)).version)
+        };
+        (0..keys.len()).filter(is_in_database).map(known_versions).collect()
     }
 
     /// Records that an acknowledged flush has deleted the versions that were known when it started.
-    pub(crate) fn flushed(&mut self, known: Vec<(usize, Version)>) {
-        for (key, version) in known {
+    pub(crate) fn flushed(&mut self, known_versions: Vec<(usize, Version)>) {
+        for (key, version) in known_versions {
             let flushed = &mut self.keys[key].flushed;
             *flushed = version.max(*flushed);
         }
@@ -187,47 +188,47 @@ impl Checkers {
 
     /// Records that some node considers another unresponsive. From now on, nodes may disagree about
     /// primaries.
-    pub(crate) fn somebody_was_silent(&mut self) {
+    pub(crate) fn record_unresponsive_peer(&mut self) {
         self.is_serial = false;
     }
 
     /// Records that a node has started an operation, and sets the operation's lower bounds.
     pub(crate) fn begin(&mut self, operation: &mut Operation) {
-        let is_binding = self.is_serial || operation.levels.quorums == Quorums::Strict;
+        let has_strict_quorum = self.is_serial || operation.levels.quorums == Quorums::Strict;
         let key = &mut self.keys[operation.key];
-        operation.is_binding = is_binding;
+        operation.has_strict_quorum = has_strict_quorum;
         let Levels { read, write, quorums } = operation.levels;
         let is_strict = quorums == Quorums::Strict && read.min(write) >= Consistency::Quorum;
         key.is_strict &= is_strict || operation.action.is_read();
-        if is_binding {
-            let needed = operation.levels.read.needed(key.held.replicas());
-            operation.floor = key.held.seen_by(needed);
-            operation.replaces = key.held.seen_by(key.needed(operation.levels.write)).version;
+        if has_strict_quorum {
+            let needed = operation.levels.read.needed(key.bounds.replicas());
+            operation.lower_bound = key.bounds.visible_to_read(needed);
+            operation.replaces = key.bounds.visible_to_read(key.needed(operation.levels.write)).version;
             if needed + key.needed(FLUSH_LEVEL) > key.replicas.len() {
                 operation.flushed = key.flushed;
             }
-            if key.kind == Kind::Siblings && operation.action.is_read() {
-                operation.siblings = Some(Box::new(key.siblings.floor(needed)));
+            if key.kind == KeyKind::Siblings && operation.action.is_read() {
+                operation.siblings = Some(Box::new(key.siblings.lower_bound(needed)));
             }
             // A pop returns the element that it removes, so it is also a read.
             if key.has_elements()
                 && (operation.action.is_read() || matches!(operation.action, Action::Pop { .. }))
             {
-                operation.elements = Some(Box::new(key.elements.floor(needed)));
+                operation.elements = Some(Box::new(key.elements.lower_bound(needed)));
             }
         }
-        if key.kind == Kind::Siblings {
+        if key.kind == KeyKind::Siblings {
             key.siblings.begin(operation);
         }
         if key.has_elements() {
             key.elements.begin(operation);
         }
-        if key.kind == Kind::String {
-            key.linear.begin(operation);
+        if key.kind == KeyKind::String {
+            key.linearizability.begin(operation);
         }
         match operation.action {
-            Action::Add { delta } => key.asked += delta,
-            Action::Append => key.log.asked += 1,
+            Action::Add { delta } => key.requested += delta,
+            Action::Append => key.log.requested += 1,
             Action::Release { holder } => key.lock.release(holder),
             _ => {}
         }
@@ -242,22 +243,22 @@ impl Checkers {
         wall: UnixMillis,
     ) -> Verdict {
         let key = &mut self.keys[operation.key];
-        if operation.is_binding && !self.is_serial && operation.levels.quorums == Quorums::Sloppy {
-            operation.unbind();
+        if operation.has_strict_quorum && !self.is_serial && operation.levels.quorums == Quorums::Sloppy {
+            operation.mark_sloppy();
         }
         operation.end = match outcome {
             Outcome::Failed(
                 Failure::Unavailable { .. }
                 | Failure::DiskFull { .. }
-                | Failure::ClockUnsettled
-                | Failure::NobodyLeads,
-            ) => End::Unavailable,
-            Outcome::Failed(Failure::Overloaded) => End::Overloaded,
-            Outcome::Failed(_) => End::TimedOut,
-            Outcome::Refused(_) | Outcome::Modified(ModifyReply::Nil) => End::Refused,
-            _ => End::Done,
+                | Failure::ClockUnverified
+                | Failure::NoPrimary,
+            ) => OperationStatus::Unavailable,
+            Outcome::Failed(Failure::Overloaded) => OperationStatus::Overloaded,
+            Outcome::Failed(_) => OperationStatus::TimedOut,
+            Outcome::Rejected(_) | Outcome::Modified(RmwReply::Nil) => OperationStatus::NoEffect,
+            _ => OperationStatus::Done,
         };
-        key.linear.end(operation, outcome);
+        key.linearizability.end(operation, outcome);
         key.elements.end(operation);
         match outcome {
             Outcome::Failed(_) => {
@@ -267,26 +268,26 @@ impl Checkers {
             Outcome::Record(record) => key.read(operation, record, env, wall, self.clocks_are_close)?,
             Outcome::Written(version) => {
                 operation.version = Some(*version);
-                key.written(operation, env)?;
+                key.check_write(operation, env)?;
                 let version = operation.version.unwrap_or_default();
-                let is_overtaken = key.order.is_overtaken(operation, version, self.clocks_are_close);
-                self.overtaken += u64::from(is_overtaken);
+                let is_superseded = key.order.is_superseded(operation, version, self.clocks_are_close);
+                self.superseded_writes += u64::from(is_superseded);
                 ensure!(
-                    !is_overtaken || !env.are_times_right(),
+                    !is_superseded || !env.is_time_correct(),
                     "the write has version {version:?}, but a much earlier write has a greater one\n{operation}"
                 );
             }
-            Outcome::Modified(reply) => key.modified(operation, reply, env)?,
+            Outcome::Modified(reply) => key.check_rmw(operation, reply, env)?,
             // Expected if a clock was wrong, and just after a restart.
-            Outcome::Refused(ModifyError::ContextAhead) => {}
-            Outcome::Refused(_) => {
-                ensure!(key.kind == Kind::Mixed, "a {:?} key rejected {operation}", key.kind);
+            Outcome::Rejected(RmwError::ContextAhead) => {}
+            Outcome::Rejected(_) => {
+                ensure!(key.kind == KeyKind::Mixed, "a {:?} key rejected {operation}", key.kind);
             }
             other => return Err(format!("{operation} has the unexpected outcome {other:?}")),
         }
         key.ended(operation);
-        let is_serial = self.is_serial || key.is_strict && operation.is_promise();
-        if is_serial { key.serial(operation, outcome) } else { Ok(()) }
+        let is_serial = self.is_serial || key.is_strict && operation.is_guarantee();
+        if is_serial { key.check_serial(operation, outcome) } else { Ok(()) }
     }
 
     /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and `node_records`
@@ -299,44 +300,50 @@ impl Checkers {
         &mut self,
         key: usize,
         records: &[Record],
-        anywhere: &[&Record],
-        loss: Loss,
+        node_records: &[&Record],
+        loss: DataLoss,
         fsync: FsyncPolicy,
         env: &Env,
     ) -> Verdict {
-        let watch = &mut self.keys[key];
-        if watch.kind == Kind::Siblings {
-            watch.siblings.rows_lost(records, anywhere, promised_by(loss, fsync), env.journal.dots(key))?;
+        let checker = &mut self.keys[key];
+        if checker.kind == KeyKind::Siblings {
+            checker.siblings.rows_lost(
+                records,
+                node_records,
+                guarantee_after(loss, fsync),
+                env.journal.dots(key),
+            )?;
         }
-        if watch.has_elements() {
-            let places = env.journal.places(key);
-            watch.elements.rows_lost(records, anywhere, promised_by(loss, fsync), places)?;
+        if checker.has_elements() {
+            let element_ids = env.journal.element_ids(key);
+            checker.elements.rows_lost(records, node_records, guarantee_after(loss, fsync), element_ids)?;
         }
-        watch.linear.rows_lost();
-        watch.is_strict = false;
-        watch.held.cap(records);
-        watch.settled.clear();
-        if loss == Loss::Disk {
-            watch.flushed = Version::ZERO;
+        checker.linearizability.rows_lost();
+        checker.is_strict = false;
+        checker.bounds.cap(records);
+        checker.acknowledged_versions.clear();
+        if loss == DataLoss::Disk {
+            checker.flushed = Version::ZERO;
         }
-        let left = Floor::of(&anywhere.iter().fold(Record::ABSENT, |all, record| all.merge(record)));
-        watch.acknowledged.version = watch.acknowledged.version.min(left.version);
-        watch.acknowledged.count = watch.acknowledged.count.min(left.count);
-        let promised = match promised_by(loss, fsync) {
-            Promised::HeldTwice => watch.held_twice,
-            Promised::Durable => watch.durable,
-            Promised::Nothing => Version::ZERO,
+        let remaining =
+            LowerBound::of(&node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record)));
+        checker.acknowledged.version = checker.acknowledged.version.min(remaining.version);
+        checker.acknowledged.count = checker.acknowledged.count.min(remaining.count);
+        let guaranteed = match guarantee_after(loss, fsync) {
+            SurvivalGuarantee::OnTwoNodes => checker.on_two_nodes,
+            SurvivalGuarantee::Durable => checker.durable,
+            SurvivalGuarantee::Nothing => Version::ZERO,
         };
-        let is_gone = env.journal.is_dead(key, promised, env.hidden(watch.slot));
+        let is_purged = env.journal.is_dead(key, guaranteed, env.gc_watermark(checker.slot));
         ensure!(
-            promised <= left.version || left.version == Version::ZERO && is_gone,
-            "after data loss on one node ({loss:?}), key {key} lacks {promised:?}, which two nodes had acknowledged"
+            guaranteed <= remaining.version || remaining.version == Version::ZERO && is_purged,
+            "after data loss on one node ({loss:?}), key {key} lacks {guaranteed:?}, which two nodes had acknowledged"
         );
-        watch.durable = watch.durable.min(left.version);
-        let mut versions: Vec<Version> = anywhere.iter().map(|record| record.base()).collect();
+        checker.durable = checker.durable.min(remaining.version);
+        let mut versions: Vec<Version> = node_records.iter().map(|record| record.base()).collect();
         versions.sort_unstable();
-        let held_twice = versions.iter().rev().nth(1).copied().unwrap_or_default();
-        watch.held_twice = watch.held_twice.min(held_twice);
+        let on_two_nodes = versions.iter().rev().nth(1).copied().unwrap_or_default();
+        checker.on_two_nodes = checker.on_two_nodes.min(on_two_nodes);
         Ok(())
     }
 }

@@ -10,16 +10,16 @@ use crate::queue::{Micros, SECOND};
 
 /// The required separation. It covers clocks that are off by half the drift in opposite directions, and a
 /// restart from the durable clock mark, which is ahead of both.
-const APART: Micros = 2 * SECOND;
+const SEPARATION: Micros = 2 * SECOND;
 /// The required separation if some clocks are wrong. A node's time may be off by one more drift, and nodes
 /// follow clocks that are equally far ahead.
-const APART_ASTRAY: Micros = 4 * SECOND;
+const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 
 /// The end times of the writes to a key, each with the greatest version up to that time.
 #[derive(Default)]
-pub(crate) struct OrderWatch(Vec<(Micros, Version)>);
+pub(crate) struct OrderChecker(Vec<(Micros, Version)>);
 
-impl OrderWatch {
+impl OrderChecker {
     /// Records that a write of `version` has ended, with any outcome.
     pub(crate) fn ended(&mut self, at: Micros, version: Version) {
         let greatest = self.0.last().map_or(version, |(_, greatest)| version.max(*greatest));
@@ -27,14 +27,14 @@ impl OrderWatch {
     }
 
     /// Whether an earlier write supersedes this acknowledged write.
-    pub(crate) fn is_overtaken(
+    pub(crate) fn is_superseded(
         &self,
         operation: &Operation,
         version: Version,
         clocks_are_close: bool,
     ) -> bool {
-        let apart = if clocks_are_close { APART } else { APART_ASTRAY };
-        let before = operation.begun_at.unwrap_or_default().saturating_sub(apart);
+        let separation = if clocks_are_close { SEPARATION } else { SEPARATION_WITH_WRONG_CLOCKS };
+        let before = operation.started_at.unwrap_or_default().saturating_sub(separation);
         let earlier = self.0.partition_point(|(at, _)| *at < before);
         earlier
             .checked_sub(1)

@@ -27,31 +27,31 @@ enum Write {
 }
 
 /// A receipt that a client holds.
-struct Claim {
+struct IssuedReceipt {
     tag: Tag,
     receipt: Receipt,
     write: Write,
     /// The amount that a planted bug adds to the count.
-    surplus: usize,
+    overcount: usize,
 }
 
 /// Tracks which nodes have stored each row, and checks receipts against that.
 #[derive(Default)]
-pub(crate) struct ReceiptWatch {
+pub(crate) struct ReceiptChecker {
     /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count wrong.
     holders: BTreeMap<RowId, Vec<usize>>,
     /// By key hash, the versions in the order in which they were first stored.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
     writes: BTreeMap<u64, Write>,
     /// The receipts whose count can still rise, by the node and worker that collect their acknowledgments.
-    pending: BTreeMap<(NodeId, usize), Vec<Claim>>,
+    pending: BTreeMap<(NodeId, usize), Vec<IssuedReceipt>>,
     violation: Option<String>,
 }
 
-impl ReceiptWatch {
+impl ReceiptChecker {
     /// Records that a client starts the write or read-modify-write `tag`.
-    pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, begun_at: Micros) {
-        self.writes.insert(tag.0, Write::AnyRow { key_hash, period: begun_at..=Micros::MAX });
+    pub(crate) fn begin(&mut self, tag: Tag, key_hash: u64, started_at: Micros) {
+        self.writes.insert(tag.0, Write::AnyRow { key_hash, period: started_at..=Micros::MAX });
     }
 
     /// Records that a client commits a transaction that writes `rows`.
@@ -99,21 +99,21 @@ impl ReceiptWatch {
             // The row of a write that timed out may be stored later.
             (write, _) => write,
         };
-        let surplus = usize::from(is_overcounted && receipt.pending.is_some());
-        self.check(Claim { tag, receipt, write, surplus });
+        let overcount = usize::from(is_overcounted && receipt.pending.is_some());
+        self.check(IssuedReceipt { tag, receipt, write, overcount });
     }
 
     /// Rechecks the pending receipts of `worker` at `node`, after its coordinator `core` has handled an input.
     pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
-        for claim in self.pending.remove(&(node, worker)).unwrap_or_default() {
-            self.check(Claim { receipt: core.refresh(claim.receipt), surplus: 0, ..claim });
+        for issued in self.pending.remove(&(node, worker)).unwrap_or_default() {
+            self.check(IssuedReceipt { receipt: core.refresh(issued.receipt), overcount: 0, ..issued });
         }
     }
 
     /// How many nodes have stored the least replicated row of `write`.
-    fn held(&self, write: &Write) -> usize {
+    fn stored_count(&self, write: &Write) -> usize {
         let holders = |row: RowId| self.holders.get(&row).map_or(0, Vec::len);
-        let held = match write {
+        let stored_count = match write {
             Write::Rows(rows) => rows.iter().copied().map(holders).min(),
             Write::AnyRow { key_hash, period } => {
                 let newest_first = self.first_stored.get(key_hash).into_iter().flatten().rev();
@@ -123,22 +123,22 @@ impl ReceiptWatch {
                 rows.map(|(_, version)| holders((*key_hash, *version))).max()
             }
         };
-        held.unwrap_or(0)
+        stored_count.unwrap_or(0)
     }
 
-    fn check(&mut self, claim: Claim) {
-        let held = self.held(&claim.write);
-        let count = usize::from(claim.receipt.acked) + claim.surplus;
-        if count > held {
-            let Claim { tag, write, .. } = &claim;
-            let what = format!(
-                "WAIT counts {count} replicas of write #{}, but {held} have stored it: {write:?}",
+    fn check(&mut self, issued: IssuedReceipt) {
+        let stored_count = self.stored_count(&issued.write);
+        let count = usize::from(issued.receipt.acked) + issued.overcount;
+        if count > stored_count {
+            let IssuedReceipt { tag, write, .. } = &issued;
+            let message = format!(
+                "WAIT counts {count} replicas of write #{}, but {stored_count} have stored it: {write:?}",
                 tag.0
             );
-            self.violation.get_or_insert(what);
+            self.violation.get_or_insert(message);
         }
-        if let Some(ledger) = claim.receipt.ledger() {
-            self.pending.entry((ledger.node, ledger.worker.into())).or_default().push(claim);
+        if let Some(ledger) = issued.receipt.ledger() {
+            self.pending.entry((ledger.node, ledger.worker.into())).or_default().push(issued);
         }
     }
 

@@ -15,10 +15,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gyre_storage::siblings::Dot;
-use gyre_storage::{Record, UnixMillis, View};
+use gyre_storage::{Record, UnixMillis, ValueView};
 
-use super::journal::last_word;
-use super::{Promised, Verdict, ensure};
+use super::journal::last_marker_tag;
+use super::{SurvivalGuarantee, Verdict, ensure};
 use crate::history::{Action, Operation};
 
 /// The maximum number of writes with a context to one key, because every read copies the checker's state for
@@ -27,53 +27,53 @@ const WRITES_MAX: usize = 400;
 
 /// The writes that a read must observe.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SiblingFloor {
+pub(crate) struct SiblingLowerBound {
     /// Writes and deletions, by operation tag.
     known: BTreeSet<u64>,
     /// Writes that have been superseded.
-    gone: BTreeSet<u64>,
+    superseded: BTreeSet<u64>,
 }
 
 /// The checker state of one key.
-pub(crate) struct SiblingWatch {
+pub(crate) struct SiblingChecker {
     /// Every requested write, with its expiry if it has one.
-    asked: BTreeMap<u64, Option<u64>>,
+    requested: BTreeMap<u64, Option<u64>>,
     /// The writes that each read returned.
-    shown: BTreeMap<u64, BTreeSet<u64>>,
+    returned: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes that each write or deletion superseded, directly or transitively.
-    past: BTreeMap<u64, BTreeSet<u64>>,
+    causal_past: BTreeMap<u64, BTreeSet<u64>>,
     /// Writes that some requested write or deletion would supersede.
     replaced: BTreeSet<u64>,
     /// Index `h - 1` holds the operations that at least h replicas have applied.
-    by_holders: Vec<SiblingFloor>,
+    by_holders: Vec<SiblingLowerBound>,
     /// Operations acknowledged at any level. The final state must reflect them.
     acknowledged: BTreeSet<u64>,
     /// Operations that at least two nodes had stored when they were acknowledged.
     durable: BTreeSet<u64>,
     /// Like `durable`, minus the operations that one of the two nodes has since lost.
-    held_twice: BTreeSet<u64>,
+    on_two_nodes: BTreeSet<u64>,
     /// Whether a write had to merge excess siblings, which may lose values.
     is_merged: bool,
 }
 
-impl SiblingWatch {
-    pub(crate) fn new(replicas: usize) -> SiblingWatch {
-        SiblingWatch {
-            asked: BTreeMap::new(),
-            shown: BTreeMap::new(),
-            past: BTreeMap::new(),
+impl SiblingChecker {
+    pub(crate) fn new(replicas: usize) -> SiblingChecker {
+        SiblingChecker {
+            requested: BTreeMap::new(),
+            returned: BTreeMap::new(),
+            causal_past: BTreeMap::new(),
             replaced: BTreeSet::new(),
-            by_holders: vec![SiblingFloor::default(); replicas],
+            by_holders: vec![SiblingLowerBound::default(); replicas],
             acknowledged: BTreeSet::new(),
             durable: BTreeSet::new(),
-            held_twice: BTreeSet::new(),
+            on_two_nodes: BTreeSet::new(),
             is_merged: false,
         }
     }
 
     /// Whether the key has reached its limit of writes.
     pub(crate) fn is_full(&self) -> bool {
-        self.past.len() >= WRITES_MAX
+        self.causal_past.len() >= WRITES_MAX
     }
 
     /// Records that a node has started an operation.
@@ -81,21 +81,24 @@ impl SiblingWatch {
         let tag = operation.tag.0;
         let from = match operation.action {
             Action::SetSibling { from, .. } => {
-                self.asked.insert(tag, operation.expiry_ms);
+                self.requested.insert(tag, operation.expiry_ms);
                 from
             }
             Action::DeleteSiblings { from } => Some(from),
             _ => return,
         };
-        let shown = from.and_then(|from| self.shown.get(&from.0)).cloned().unwrap_or_default();
-        let mut past = shown.clone();
-        shown.iter().filter_map(|write| self.past.get(write)).for_each(|older| past.extend(older));
-        self.past.insert(tag, past);
-        self.replaced.extend(shown);
+        let returned = from.and_then(|from| self.returned.get(&from.0)).cloned().unwrap_or_default();
+        let mut causal_past = returned.clone();
+        returned
+            .iter()
+            .filter_map(|write| self.causal_past.get(write))
+            .for_each(|older| causal_past.extend(older));
+        self.causal_past.insert(tag, causal_past);
+        self.replaced.extend(returned);
     }
 
     /// The lower bound for a read of `needed` replicas.
-    pub(crate) fn floor(&self, needed: usize) -> SiblingFloor {
+    pub(crate) fn lower_bound(&self, needed: usize) -> SiblingLowerBound {
         let holders = self.by_holders.len().checked_sub(needed);
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
@@ -109,19 +112,19 @@ impl SiblingWatch {
         wall: UnixMillis,
         holders: Option<usize>,
     ) -> Verdict {
-        let shown = self.values(record, wall).map_err(|what| format!("{what}\n{operation}"))?;
-        let floor = operation.siblings.as_deref().cloned().unwrap_or_default();
-        self.check(&shown, &floor).map_err(|what| format!("{what}\n{operation}"))?;
+        let returned = self.values(record, wall).map_err(|message| format!("{message}\n{operation}"))?;
+        let lower_bound = operation.siblings.as_deref().cloned().unwrap_or_default();
+        self.check(&returned, &lower_bound).map_err(|message| format!("{message}\n{operation}"))?;
         if let Some(holders) = holders {
             // An expiring value may have expired by one clock but not by another.
-            let is_gone = |write: &&u64| !shown.contains(write) && !self.expires(write);
-            let missing: Vec<u64> = floor.known.iter().filter(is_gone).copied().collect();
-            for floor in self.by_holders.iter_mut().take(holders) {
-                floor.known.extend(&shown);
-                floor.gone.extend(&missing);
+            let is_superseded = |write: &&u64| !returned.contains(write) && !self.expires(write);
+            let missing: Vec<u64> = lower_bound.known.iter().filter(is_superseded).copied().collect();
+            for lower_bound in self.by_holders.iter_mut().take(holders) {
+                lower_bound.known.extend(&returned);
+                lower_bound.superseded.extend(&missing);
             }
         }
-        self.shown.insert(operation.tag.0, shown);
+        self.returned.insert(operation.tag.0, returned);
         Ok(())
     }
 
@@ -131,15 +134,15 @@ impl SiblingWatch {
         if operation.is_tainted {
             return;
         }
-        if operation.is_binding {
-            for floor in self.by_holders.iter_mut().take(holders) {
-                floor.known.insert(tag);
+        if operation.has_strict_quorum {
+            for lower_bound in self.by_holders.iter_mut().take(holders) {
+                lower_bound.known.insert(tag);
             }
         }
         self.acknowledged.insert(tag);
         if holders >= 2 {
             self.durable.insert(tag);
-            self.held_twice.insert(tag);
+            self.on_two_nodes.insert(tag);
         }
     }
 
@@ -149,10 +152,10 @@ impl SiblingWatch {
     }
 
     /// Checks the final state. `record` is the result of a read at ALL.
-    pub(crate) fn check_end(&self, record: &Record, wall: UnixMillis) -> Verdict {
-        let shown = self.values(record, wall)?;
-        let floor = SiblingFloor { known: self.acknowledged.clone(), gone: BTreeSet::new() };
-        self.check(&shown, &floor)
+    pub(crate) fn check_final_state(&self, record: &Record, wall: UnixMillis) -> Verdict {
+        let returned = self.values(record, wall)?;
+        let lower_bound = SiblingLowerBound { known: self.acknowledged.clone(), superseded: BTreeSet::new() };
+        self.check(&returned, &lower_bound)
     }
 
     /// Handles data loss on a replica. `records` is now the state of each replica, and `node_records` that of
@@ -160,91 +163,99 @@ impl SiblingWatch {
     pub(crate) fn rows_lost(
         &mut self,
         records: &[Record],
-        anywhere: &[&Record],
-        promised: Promised,
+        node_records: &[&Record],
+        guaranteed: SurvivalGuarantee,
         dots: &BTreeMap<u64, Dot>,
     ) -> Verdict {
         for holders in 1..=self.by_holders.len() {
             let count =
                 |holds: &dyn Fn(&Record) -> bool| records.iter().filter(|record| holds(record)).count();
-            let mut floor = std::mem::take(&mut self.by_holders[holders - 1]);
-            floor.known.retain(|&tag| count(&|record| self.knows(record, tag, dots)) >= holders);
-            floor.gone.retain(|&write| count(&|record| is_gone(record, write, dots)) >= holders);
-            self.by_holders[holders - 1] = floor;
+            let mut lower_bound = std::mem::take(&mut self.by_holders[holders - 1]);
+            lower_bound.known.retain(|&tag| count(&|record| self.has_seen(record, tag, dots)) >= holders);
+            lower_bound
+                .superseded
+                .retain(|&write| count(&|record| is_superseded(record, write, dots)) >= holders);
+            self.by_holders[holders - 1] = lower_bound;
         }
-        let all = anywhere.iter().fold(Record::ABSENT, |all, record| all.merge(record));
-        let is_left = |tag: &u64| self.knows(&all, *tag, dots);
-        let lost = match promised {
-            Promised::HeldTwice => self.held_twice.iter().find(|tag| !is_left(tag)),
-            Promised::Durable => self.durable.iter().find(|tag| !is_left(tag)),
-            Promised::Nothing => None,
+        let all = node_records.iter().fold(Record::ABSENT, |all, record| all.merge(record));
+        let survives = |tag: &u64| self.has_seen(&all, *tag, dots);
+        let lost = match guaranteed {
+            SurvivalGuarantee::OnTwoNodes => self.on_two_nodes.iter().find(|tag| !survives(tag)),
+            SurvivalGuarantee::Durable => self.durable.iter().find(|tag| !survives(tag)),
+            SurvivalGuarantee::Nothing => None,
         };
         ensure!(
             lost.is_none(),
             "data loss on one node lost write #{lost:?}, which two nodes had acknowledged"
         );
-        let is_twice =
-            |tag: &u64| anywhere.iter().filter(|record| self.knows(record, *tag, dots)).count() >= 2;
-        let kept = |tags: &BTreeSet<u64>, is_kept: &dyn Fn(&u64) -> bool| {
-            tags.iter().filter(|tag| is_kept(tag)).copied().collect()
+        let is_on_two_nodes =
+            |tag: &u64| node_records.iter().filter(|record| self.has_seen(record, *tag, dots)).count() >= 2;
+        let filter_tags = |tags: &BTreeSet<u64>, predicate: &dyn Fn(&u64) -> bool| {
+            tags.iter().filter(|tag| predicate(tag)).copied().collect()
         };
-        let acknowledged: BTreeSet<u64> = kept(&self.acknowledged, &is_left);
-        let durable: BTreeSet<u64> = kept(&self.durable, &is_left);
-        self.held_twice = kept(&self.held_twice, &is_twice);
+        let acknowledged: BTreeSet<u64> = filter_tags(&self.acknowledged, &survives);
+        let durable: BTreeSet<u64> = filter_tags(&self.durable, &survives);
+        self.on_two_nodes = filter_tags(&self.on_two_nodes, &is_on_two_nodes);
         (self.acknowledged, self.durable) = (acknowledged, durable);
         Ok(())
     }
 
     /// Whether `record` derives from a state that included the write or deletion `tag`.
-    fn knows(&self, record: &Record, tag: u64, dots: &BTreeMap<u64, Dot>) -> bool {
+    fn has_seen(&self, record: &Record, tag: u64, dots: &BTreeMap<u64, Dot>) -> bool {
         if let Some(dot) = dots.get(&tag) {
             return record.sibling_state().set.seen().covers(*dot);
         }
         // The operation was a deletion, or its value had already expired, so its only effect was to supersede
         // other writes.
-        self.past.get(&tag).is_some_and(|past| past.iter().all(|write| is_gone(record, *write, dots)))
+        self.causal_past
+            .get(&tag)
+            .is_some_and(|causal_past| causal_past.iter().all(|write| is_superseded(record, *write, dots)))
     }
 
     /// The writes whose values are live in `record`.
     fn values(&self, record: &Record, wall: UnixMillis) -> Result<BTreeSet<u64>, String> {
-        let mut shown = BTreeSet::new();
+        let mut returned = BTreeSet::new();
         for sibling in record.siblings(wall) {
-            let word = if let View::Bytes(value) = sibling.value { last_word(value) } else { None };
-            let write = word.filter(|word| self.asked.contains_key(word));
+            let tag = if let ValueView::Bytes(value) = sibling.value { last_marker_tag(value) } else { None };
+            let write = tag.filter(|tag| self.requested.contains_key(tag));
             let write = write.ok_or_else(|| format!("found a value that no operation wrote: {sibling:?}"))?;
-            ensure!(shown.insert(write), "write #{write} was returned twice");
+            ensure!(returned.insert(write), "write #{write} was returned twice");
         }
-        Ok(shown)
+        Ok(returned)
     }
 
     /// Whether the operation's value has an expiry, or it wrote no value.
     fn expires(&self, write: &u64) -> bool {
-        self.asked.get(write).is_none_or(Option::is_some)
+        self.requested.get(write).is_none_or(Option::is_some)
     }
 
-    fn check(&self, shown: &BTreeSet<u64>, floor: &SiblingFloor) -> Verdict {
-        for write in floor.known.iter().filter(|write| !shown.contains(write)) {
+    fn check(&self, returned: &BTreeSet<u64>, lower_bound: &SiblingLowerBound) -> Verdict {
+        for write in lower_bound.known.iter().filter(|write| !returned.contains(write)) {
             // Deletions return no value, and an expiring value may disappear slightly earlier on some node.
             ensure!(
                 self.replaced.contains(write) || self.expires(write) || self.is_merged,
-                "write #{write} is lost: no write superseded it, and the read returned {shown:?}"
+                "write #{write} is lost: no write superseded it, and the read returned {returned:?}"
             );
         }
-        for write in floor.known.iter().chain(shown) {
-            let past = self.past.get(write);
-            if let Some(replaced) = past.and_then(|past| past.iter().find(|older| shown.contains(older))) {
-                return Err(format!("write #{replaced} was returned although #{write} superseded it: {shown:?}"));
+        for write in lower_bound.known.iter().chain(returned) {
+            let causal_past = self.causal_past.get(write);
+            if let Some(replaced) =
+                causal_past.and_then(|causal_past| causal_past.iter().find(|older| returned.contains(older)))
+            {
+                return Err(format!(
+                    "write #{replaced} was returned although #{write} superseded it: {returned:?}"
+                ));
             }
         }
-        if let Some(back) = floor.gone.iter().find(|write| shown.contains(write)) {
-            return Err(format!("write #{back} was resurrected: {shown:?}"));
+        if let Some(resurrected) = lower_bound.superseded.iter().find(|write| returned.contains(write)) {
+            return Err(format!("write #{resurrected} was resurrected: {returned:?}"));
         }
         Ok(())
     }
 }
 
 /// Whether `record` derives from a state in which `write` was superseded.
-fn is_gone(record: &Record, write: u64, dots: &BTreeMap<u64, Dot>) -> bool {
+fn is_superseded(record: &Record, write: u64, dots: &BTreeMap<u64, Dot>) -> bool {
     let state = record.sibling_state();
     dots.get(&write).is_some_and(|dot| {
         let is_live = state.set.siblings().iter().any(|sibling| sibling.dot == *dot);

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use gyre_cluster::modify::{ExpiryChange, Modify, ModifyReply, STRING_BYTES_MAX, SetCondition, put_command};
-use gyre_cluster::transaction::{Around, Draft};
-use gyre_collections::Answer;
-use gyre_storage::{KeyRef, Version, View};
+use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, STRING_BYTES_MAX, SetCondition, put_command};
+use gyre_cluster::transaction::{WriteSet, WriteSetEnv};
+use gyre_collections::CollectionReply;
+use gyre_storage::{KeyRef, ValueView, Version};
 
-use crate::checkers::journal::{word, words};
+use crate::checkers::journal::{marker, marker_tags};
 use crate::random::Random;
 
 /// The number of accounts. Each has a ledger that lists the IDs of its transfers.
@@ -34,19 +34,19 @@ pub(super) enum Program {
     /// Moves a job from one list to the next.
     Move { from: usize },
     /// Reads all lists.
-    Count,
+    ReadLists,
     /// Writes all marks.
     Mark,
     /// Reads an account's ledger, outside a transaction.
-    Peek { account: usize },
+    ReadLedger { account: usize },
     /// INCRBY of an account, outside a transaction.
     Deposit { account: usize, amount: i64 },
     /// INCR of the sequence, outside a transaction.
     Increment,
     /// Increments the sequence by GET and SET, as a script does.
-    Bump,
+    IncrementByScript,
     /// GET of the sequence, outside a transaction.
-    Glance,
+    ReadSequence,
     /// RPUSH of a new job, outside a transaction.
     Push,
     /// SET of a mark, outside a transaction.
@@ -55,7 +55,7 @@ pub(super) enum Program {
 
 /// The observations of a transaction.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Seen {
+pub(super) struct Observations {
     /// Each account's balance and the transfers in its ledger.
     pub(super) accounts: Vec<(i64, Vec<u64>)>,
     /// The transfers in the single ledger that it read.
@@ -84,7 +84,7 @@ pub(super) fn name(key: usize) -> Vec<u8> {
 
 /// The value that transaction `id` writes to a ledger, a list or a mark.
 pub(super) fn value(id: u64) -> Vec<u8> {
-    word(id).into_bytes()
+    marker(id).into_bytes()
 }
 
 impl Program {
@@ -92,17 +92,17 @@ impl Program {
         let amount = 1 + random.below(100) as i64;
         let account = random.index(ACCOUNTS);
         match random.below(170) {
-            160.. => Program::Glance,
-            150.. => Program::Bump,
+            160.. => Program::ReadSequence,
+            150.. => Program::IncrementByScript,
             125.. => Program::Increment,
-            100.. => Program::Peek { account },
+            100.. => Program::ReadLedger { account },
             0..35 => {
                 let to = (account + random.within(1..ACCOUNTS as u64) as usize) % ACCOUNTS;
                 Program::Transfer { from: account, to, amount }
             }
             35..45 => Program::Audit,
             45..60 => Program::Move { from: random.index(LIST_COUNT - 1) },
-            60..68 => Program::Count,
+            60..68 => Program::ReadLists,
             68..75 => Program::Mark,
             75..84 => Program::Deposit { account, amount },
             84..92 if jobs < JOBS_MAX => Program::Push,
@@ -112,7 +112,7 @@ impl Program {
 
     /// Whether it is a transaction, and not a single command.
     pub(super) fn is_transaction(self) -> bool {
-        self == Program::Bump || self.keys().len() > 1
+        self == Program::IncrementByScript || self.keys().len() > 1
     }
 
     /// The keys that the program reads or writes.
@@ -121,11 +121,11 @@ impl Program {
             Program::Transfer { from, to, .. } => vec![from, to, LEDGERS + from, LEDGERS + to],
             Program::Audit => (0..LISTS).collect(),
             Program::Move { from } => vec![LISTS + from, LISTS + from + 1],
-            Program::Count => (LISTS..MARKS).collect(),
+            Program::ReadLists => (LISTS..MARKS).collect(),
             Program::Mark => (MARKS..SEQUENCE).collect(),
-            Program::Increment | Program::Bump | Program::Glance => vec![SEQUENCE],
+            Program::Increment | Program::IncrementByScript | Program::ReadSequence => vec![SEQUENCE],
             Program::Deposit { account, .. } => vec![account],
-            Program::Peek { account } => vec![LEDGERS + account],
+            Program::ReadLedger { account } => vec![LEDGERS + account],
             Program::Push => vec![LISTS],
             Program::Write { mark } => vec![MARKS + mark],
         }
@@ -133,113 +133,118 @@ impl Program {
 
     /// The read-modify-write of a single-key command, or `None` if it is a plain read or a plain write of
     /// `value`.
-    pub(super) fn single<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Modify<'a>> {
+    pub(super) fn single_key_rmw<'a>(self, value: &'a [u8], commands: &'a mut Vec<u8>) -> Option<Rmw<'a>> {
         match self {
-            Program::Deposit { amount, .. } => Some(Modify::Add { delta: amount }),
-            Program::Increment => Some(Modify::Add { delta: 1 }),
+            Program::Deposit { amount, .. } => Some(Rmw::Add { delta: amount }),
+            Program::Increment => Some(Rmw::Add { delta: 1 }),
             Program::Push => {
                 put_command(commands, b"rpush", [value].into_iter());
-                Some(Modify::Run { commands })
+                Some(Rmw::Collection { commands })
             }
             _ => None,
         }
     }
 
     /// Runs the program as transaction `id` on the records that were read for it.
-    pub(super) fn run(self, id: u64, draft: &mut Draft, around: &Around<'_>) -> Seen {
-        let mut seen = Seen::default();
+    pub(super) fn run(self, id: u64, write_set: &mut WriteSet, env: &WriteSetEnv<'_>) -> Observations {
+        let mut observed = Observations::default();
         match self {
             Program::Transfer { from, to, amount } => {
                 for (account, delta) in [(from, -amount), (to, amount)] {
-                    add(draft, account, delta, around);
-                    note(draft, account, id, around);
+                    add(write_set, account, delta, env);
+                    append_to_ledger(write_set, account, id, env);
                 }
             }
             Program::Audit => {
-                let look = |account| (balance(draft, account, around), ledger(draft, account, around));
-                seen.accounts = (0..ACCOUNTS).map(look).collect();
+                let read = |account| (balance(write_set, account, env), ledger(write_set, account, env));
+                observed.accounts = (0..ACCOUNTS).map(read).collect();
             }
             Program::Move { from } => {
-                if let Some(Answer::Bytes(job)) = command(draft, LISTS + from, b"lpop", &[], around) {
-                    seen.moved = words(&job).first().copied();
-                    command(draft, LISTS + from + 1, b"rpush", &[&job], around);
+                if let Some(CollectionReply::Bytes(job)) = command(write_set, LISTS + from, b"lpop", &[], env)
+                {
+                    observed.moved = marker_tags(&job).first().copied();
+                    command(write_set, LISTS + from + 1, b"rpush", &[&job], env);
                 }
             }
-            Program::Count => {
-                let look = |list| array(command(draft, list, b"lrange", &[b"0", b"-1"], around));
-                seen.lists = (LISTS..MARKS).map(look).collect();
+            Program::ReadLists => {
+                let read = |list| array(command(write_set, list, b"lrange", &[b"0", b"-1"], env));
+                observed.lists = (LISTS..MARKS).map(read).collect();
             }
             Program::Mark => {
-                let version = |draft: &Draft, mark| {
-                    draft.get(KeyRef::new(0, &name(mark))).map(gyre_storage::Record::newest_version)
+                let version = |write_set: &WriteSet, mark| {
+                    write_set.get(KeyRef::new(0, &name(mark))).map(gyre_storage::Record::newest_version)
                 };
                 for mark in MARKS..SEQUENCE {
-                    let before = version(draft, mark).unwrap_or_default();
-                    set(draft, mark, &value(id), around);
-                    seen.marks.push((before, version(draft, mark).unwrap_or_default()));
+                    let before = version(write_set, mark).unwrap_or_default();
+                    set(write_set, mark, &value(id), env);
+                    observed.marks.push((before, version(write_set, mark).unwrap_or_default()));
                 }
             }
-            Program::Peek { account } => seen.ledger = ledger(draft, account, around),
-            Program::Glance => seen.number = Some(balance(draft, SEQUENCE, around)),
-            Program::Bump => {
-                let number = *seen.number.insert(balance(draft, SEQUENCE, around) + 1);
-                set(draft, SEQUENCE, number.to_string().as_bytes(), around);
+            Program::ReadLedger { account } => observed.ledger = ledger(write_set, account, env),
+            Program::ReadSequence => observed.number = Some(balance(write_set, SEQUENCE, env)),
+            Program::IncrementByScript => {
+                let number = *observed.number.insert(balance(write_set, SEQUENCE, env) + 1);
+                set(write_set, SEQUENCE, number.to_string().as_bytes(), env);
             }
             Program::Deposit { .. } | Program::Increment | Program::Push | Program::Write { .. } => {}
         }
-        seen
+        observed
     }
 }
 
-fn change(draft: &mut Draft, key: usize, modify: &Modify<'_>, around: &Around<'_>) -> ModifyReply {
-    draft
-        .modify(KeyRef::new(0, &name(key)), modify, around)
+fn apply_rmw(write_set: &mut WriteSet, key: usize, rmw: &Rmw<'_>, env: &WriteSetEnv<'_>) -> RmwReply {
+    write_set
+        .apply_rmw(KeyRef::new(0, &name(key)), rmw, env)
         .expect("the key was read, and has the right type")
 }
 
-fn set(draft: &mut Draft, key: usize, value: &[u8], around: &Around<'_>) {
+fn set(write_set: &mut WriteSet, key: usize, value: &[u8], env: &WriteSetEnv<'_>) {
     let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
-    change(draft, key, &Modify::Set { value, form: None, condition, expiry, get: false }, around);
+    apply_rmw(write_set, key, &Rmw::Set { value, form: None, condition, expiry, get: false }, env);
 }
 
 /// Runs one command on a collection and returns its reply.
 fn command(
-    draft: &mut Draft,
+    write_set: &mut WriteSet,
     key: usize,
     name: &[u8],
     arguments: &[&[u8]],
-    around: &Around<'_>,
-) -> Option<Answer> {
+    env: &WriteSetEnv<'_>,
+) -> Option<CollectionReply> {
     let mut commands = Vec::new();
     put_command(&mut commands, name, arguments.iter().copied());
-    match change(draft, key, &Modify::Run { commands: &commands }, around) {
-        ModifyReply::Answers(answers) => answers.into_iter().next()?.ok(),
+    match apply_rmw(write_set, key, &Rmw::Collection { commands: &commands }, env) {
+        RmwReply::Replies(replies) => replies.into_iter().next()?.ok(),
         _ => None,
     }
 }
 
 /// The operation tags in the strings of an array or set reply.
-fn array(answer: Option<Answer>) -> Vec<u64> {
-    let (Some(Answer::Array(members)) | Some(Answer::Set(members))) = answer else { return Vec::new() };
-    let name = |member| if let Answer::Bytes(bytes) = member { words(&bytes).first().copied() } else { None };
+fn array(reply: Option<CollectionReply>) -> Vec<u64> {
+    let (Some(CollectionReply::Array(members)) | Some(CollectionReply::Set(members))) = reply else {
+        return Vec::new();
+    };
+    let name = |member| {
+        if let CollectionReply::Bytes(bytes) = member { marker_tags(&bytes).first().copied() } else { None }
+    };
     members.into_iter().filter_map(name).collect()
 }
 
-fn balance(draft: &Draft, account: usize, around: &Around<'_>) -> i64 {
-    let text = draft
+fn balance(write_set: &WriteSet, account: usize, env: &WriteSetEnv<'_>) -> i64 {
+    let text = write_set
         .get(KeyRef::new(0, &name(account)))
-        .and_then(|record| record.view(around.now))
-        .and_then(View::text);
+        .and_then(|record| record.view(env.now))
+        .and_then(ValueView::text);
     text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("an account balance is a number"))
 }
 
 /// Even accounts are changed by GET and SET, others by INCRBY.
-fn add(draft: &mut Draft, account: usize, delta: i64, around: &Around<'_>) {
+fn add(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'_>) {
     if account.is_multiple_of(2) {
-        let after = balance(draft, account, around) + delta;
-        set(draft, account, after.to_string().as_bytes(), around);
+        let after = balance(write_set, account, env) + delta;
+        set(write_set, account, after.to_string().as_bytes(), env);
     } else {
-        change(draft, account, &Modify::Add { delta }, around);
+        apply_rmw(write_set, account, &Rmw::Add { delta }, env);
     }
 }
 
@@ -248,26 +253,26 @@ pub(super) fn is_set(account: usize) -> bool {
     account.is_multiple_of(2)
 }
 
-fn note(draft: &mut Draft, account: usize, id: u64, around: &Around<'_>) {
+fn append_to_ledger(write_set: &mut WriteSet, account: usize, id: u64, env: &WriteSetEnv<'_>) {
     let (key, value) = (LEDGERS + account, value(id));
     if is_set(account) {
-        command(draft, key, b"sadd", &[&value], around);
+        command(write_set, key, b"sadd", &[&value], env);
     } else {
-        change(draft, key, &Modify::Append { value: &value, bytes_max: STRING_BYTES_MAX }, around);
+        apply_rmw(write_set, key, &Rmw::Append { value: &value, bytes_max: STRING_BYTES_MAX }, env);
     }
 }
 
-fn ledger(draft: &mut Draft, account: usize, around: &Around<'_>) -> Vec<u64> {
+fn ledger(write_set: &mut WriteSet, account: usize, env: &WriteSetEnv<'_>) -> Vec<u64> {
     if is_set(account) {
-        return array(command(draft, LEDGERS + account, b"smembers", &[], around));
+        return array(command(write_set, LEDGERS + account, b"smembers", &[], env));
     }
-    let record = draft.get(KeyRef::new(0, &name(LEDGERS + account)));
-    let text = record.and_then(|record| record.view(around.now)).and_then(View::text);
-    text.map_or_else(Vec::new, |text| words(&text))
+    let record = write_set.get(KeyRef::new(0, &name(LEDGERS + account)));
+    let text = record.and_then(|record| record.view(env.now)).and_then(ValueView::text);
+    text.map_or_else(Vec::new, |text| marker_tags(&text))
 }
 
 /// The IDs that occur more than once in `ids`.
-pub(super) fn repeated(ids: impl Iterator<Item = u64>) -> BTreeSet<u64> {
+pub(super) fn duplicates(ids: impl Iterator<Item = u64>) -> BTreeSet<u64> {
     let mut known = BTreeSet::new();
     ids.filter(|id| !known.insert(*id)).collect()
 }

@@ -9,7 +9,7 @@ use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
 use crate::coordinator::shell::Ticket;
 use crate::coordinator::transaction::participant::Requester;
-use crate::level::Verdict;
+use crate::level::QuorumStatus;
 use crate::message::Message;
 use crate::node::NodeId;
 use crate::outcome::Outcome;
@@ -58,9 +58,9 @@ impl CommitOp {
     /// Starts the apply phase of a committed transaction.
     pub(super) fn committed(&mut self, cx: &mut Context<'_>) -> Action {
         self.phase = Phase::Applying(cx.now.mono);
-        let here = cx.env.config.node;
+        let local = cx.env.config.node;
         if self.members.is_some()
-            && self.participants.get(&here).is_none_or(|own| *own == Participant::Rejected)
+            && self.participants.get(&local).is_none_or(|own| *own == Participant::Rejected)
         {
             // This node's entry holds only the locks.
             cx.env.cancel(cx.shell, cx.now.mono, self.id);
@@ -70,7 +70,7 @@ impl CommitOp {
             for (index, node) in target
                 .replicas
                 .iter()
-                .filter(|&(_, node)| target.place_of(node).is_none())
+                .filter(|&(_, node)| target.participant_index(node).is_none())
                 .collect::<Vec<_>>()
             {
                 if target.replicas.is_reachable(index) {
@@ -83,10 +83,10 @@ impl CommitOp {
         others.into_iter().for_each(|node| self.send_rows(cx, node, false));
         Vec::from_iter(self.participants.keys().copied()).into_iter().for_each(|node| self.deliver(cx, node));
         for (part, Target { replicas, .. }) in
-            self.writes().filter(|(_, target)| target.replicas.index_of(here).is_some())
+            self.writes().filter(|(_, target)| target.replicas.index_of(local).is_some())
         {
             for index in (0..replicas.len()).filter(|&index| replicas.is_absent(index)) {
-                cx.shell.hint(replicas.owner(index), part.key(), part.rows.newest_version());
+                cx.shell.store_hint(replicas.owner(index), part.key(), part.rows.newest_version());
             }
         }
         self.advance(cx)
@@ -102,7 +102,7 @@ impl CommitOp {
                     cx.env.vote(cx.shell, cx.now.mono, (self.id, None), step, Requester::Local(request))
                 } else {
                     let message = Message::Paxos { request, transaction: self.id, step, members: None };
-                    (!cx.shell.send(node, &message)).then_some(Content::Lost)
+                    (!cx.shell.send(node, &message)).then_some(Content::PeerLost)
                 };
                 if let Some(content) = reply {
                     self.count(cx, &Response { from: node, round: DECIDING, content });
@@ -118,8 +118,9 @@ impl CommitOp {
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let repairs = self.repairs.entry(node).or_default();
         for (part, target) in self.parts.iter().zip(&mut self.targets).filter(|(part, _)| part.writes()) {
-            let place = target.replicas.index_of(node);
-            let Some(index) = place.filter(|_| target.place_of(node).is_some() == is_participant) else {
+            let position = target.replicas.index_of(node);
+            let Some(index) = position.filter(|_| target.participant_index(node).is_some() == is_participant)
+            else {
                 continue;
             };
             let key = part.key();
@@ -135,8 +136,8 @@ impl CommitOp {
                     continue;
                 }
             }
-            if target.replicas.is_stand_in(index) {
-                cx.keep_hint(node, target.replicas.owner(index), part.rows.newest_version());
+            if target.replicas.is_fallback(index) {
+                cx.store_hint_on(node, target.replicas.owner(index), part.rows.newest_version());
             }
         }
     }
@@ -149,14 +150,14 @@ impl CommitOp {
         if !repairs.remove(response.round) {
             return Action::Wait;
         }
-        repairs.has_failed |= !matches!(response.content, Content::Applied | Content::Overtaken { .. });
+        repairs.has_failed |= !matches!(response.content, Content::Applied | Content::Superseded { .. });
         if repairs.is_waiting() {
             return Action::Wait;
         }
         let is_stored = !repairs.has_failed;
         let has_rejected = self.participants.get(&node) == Some(&Participant::Rejected);
-        self.each_place(node, |target, index| {
-            match (target.place_of(node).is_none() || has_rejected, is_stored) {
+        self.for_each_key_of(node, |target, index| {
+            match (target.participant_index(node).is_none() || has_rejected, is_stored) {
                 (true, true) if !target.written.has_failed(index) => target.written.ack(index),
                 (true, _) => target.written.fail(index),
                 (false, _) => {}
@@ -166,7 +167,7 @@ impl CommitOp {
     }
 
     /// Resends the decision to participants that were busy, and cancels those that are slow to prepare.
-    pub(super) fn hurry(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
+    pub(super) fn handle_stragglers(&mut self, cx: &mut Context<'_>, decided_at: MonoMicros) {
         let is_late = cx.now.mono >= decided_at.max(self.allowed_until) + STRAGGLER_TIMEOUT;
         for (node, participant) in self.participants.clone() {
             match participant {
@@ -185,25 +186,25 @@ impl CommitOp {
     }
 
     pub(super) fn advance_applying(&mut self, cx: &mut Context<'_>) -> Action {
-        let here = cx.env.config.node;
+        let local = cx.env.config.node;
         let is_busy = |participant: &Participant| {
             !matches!(participant, Participant::Applied | Participant::Rejected | Participant::Lost)
         };
-        if self.repairs.get(&here).is_some_and(Repairs::is_waiting)
-            || self.participants.get(&here).is_some_and(is_busy)
+        if self.repairs.get(&local).is_some_and(Repairs::is_waiting)
+            || self.participants.get(&local).is_some_and(is_busy)
         {
             return Action::Wait;
         }
-        self.locks.give_back(cx.shell);
+        self.locks.release(cx.shell);
         if self.is_finished {
-            let is_settled =
+            let has_all_replies =
                 !self.repairs.values().any(Repairs::is_waiting) && !self.participants.values().any(is_busy);
-            return if is_settled { Action::Forget } else { Action::Wait };
+            return if has_all_replies { Action::Remove } else { Action::Wait };
         }
-        if self.writes().any(|(_, target)| target.written.verdict() == Verdict::Lost) {
+        if self.writes().any(|(_, target)| target.written.status() == QuorumStatus::Lost) {
             return self.time_out();
         }
-        if self.writes().all(|(_, target)| target.written.verdict() == Verdict::Met) {
+        if self.writes().all(|(_, target)| target.written.status() == QuorumStatus::Met) {
             return Action::Finish(Outcome::Committed);
         }
         Action::Wait
@@ -211,32 +212,34 @@ impl CommitOp {
 
     /// Stores hints for the replicas that may lack rows, and deletes the transaction records unless a counted
     /// participant may still need them.
-    pub(super) fn wind_up(&self, cx: &mut Context<'_>) {
-        self.leave_hints(cx);
+    pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
+        self.store_missing_hints(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);
-        if self.members.is_some() && self.counted.iter().all(has_applied) {
-            let here = cx.env.config.node;
-            let others = self.participants.keys().copied().filter(|node| *node != here && has_applied(node));
-            cx.forget_transaction(self.id, others.chain([here]));
+        if self.members.is_some() && self.prepared_at_proposal.iter().all(has_applied) {
+            let local = cx.env.config.node;
+            let others = self.participants.keys().copied().filter(|node| *node != local && has_applied(node));
+            cx.forget_transaction(self.id, others.chain([local]));
         }
     }
 
     /// For each replica that may lack a key's rows, stores a hint on a node that has them.
-    fn leave_hints(&self, cx: &mut Context<'_>) {
-        let here = cx.env.config.node;
+    fn store_missing_hints(&self, cx: &mut Context<'_>) {
+        let local = cx.env.config.node;
         for (part, Target { replicas, written, .. }) in self.writes() {
             if written.acked() == 0 || !replicas.has_absent() && written.is_unanimous() {
                 continue;
             }
-            let is_here = replicas.index_of(here).is_some_and(|index| written.has_acked(index));
+            let is_local = replicas.index_of(local).is_some_and(|index| written.has_acked(index));
             let missed = part.rows.newest_version();
             let mut cx = Context::new(cx.env, cx.shell, cx.now, cx.op, part.key());
             for index in 0..replicas.len() {
-                let is_covered = written.has_acked(index) || is_here && replicas.is_absent(index);
+                let is_covered = written.has_acked(index) || is_local && replicas.is_absent(index);
                 let holders =
                     replicas.iter().filter(|&(index, _)| written.has_acked(index)).map(|(_, node)| node);
-                let mut holders = is_here.then_some(here).into_iter().chain(holders);
-                if !is_covered && !holders.any(|holder| cx.keep_hint(holder, replicas.owner(index), missed)) {
+                let mut holders = is_local.then_some(local).into_iter().chain(holders);
+                if !is_covered
+                    && !holders.any(|holder| cx.store_hint_on(holder, replicas.owner(index), missed))
+                {
                     cx.shell.drop_hint(part.key(), missed);
                 }
             }

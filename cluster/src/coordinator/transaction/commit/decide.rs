@@ -7,7 +7,7 @@ use crate::coordinator::context::Context;
 use crate::coordinator::operation::{Action, Content, Response};
 use crate::coordinator::transaction::participant::Requester;
 use crate::coordinator::transaction::table::{Entry, HeldIntent};
-use crate::level::{Consistency, Verdict};
+use crate::level::{Consistency, QuorumStatus};
 use crate::message::{Message, Reason};
 use crate::node::NodeId;
 use crate::outcome::{Failure, Outcome};
@@ -31,27 +31,27 @@ impl CommitOp {
         let bytes: usize = self.writes().map(|(part, _)| part.rows.bytes() + part.key().key.len()).sum();
         let total_bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let header = Intent { id: self.id, started_at, total_bytes, quorums, members, parts: Vec::new() };
-        let (here, request) = (cx.env.config.node, cx.op.request(PREPARING));
+        let (local, request) = (cx.env.config.node, cx.op.request(PREPARING));
         self.register(cx, &header, bytes);
         // Participants of all keys share one encoding.
-        let mut whole = None;
+        let mut shared_encoding = None;
         for node in Vec::from_iter(self.participants.keys().copied()) {
-            let reply = if node == here {
-                Some(if self.is_abstaining { Content::Refused(Reason::Storage) } else { Content::Prepared })
+            let reply = if node == local {
+                Some(if self.is_abstaining { Content::Failed(Reason::Storage) } else { Content::Prepared })
             } else {
-                let has_all = self.targets.iter().all(|target| target.place_of(node).is_some());
-                let some = (!has_all).then(|| header.encode_with(self.parts_of(node)));
-                let bytes = some
-                    .as_ref()
-                    .unwrap_or_else(|| whole.get_or_insert_with(|| header.encode_with(self.parts.iter())));
+                let has_all = self.targets.iter().all(|target| target.participant_index(node).is_some());
+                let subset = (!has_all).then(|| header.encode_with(self.parts_of(node)));
+                let bytes = subset.as_ref().unwrap_or_else(|| {
+                    shared_encoding.get_or_insert_with(|| header.encode_with(self.parts.iter()))
+                });
                 (!cx.send(node, &Message::Prepare { request, bytes }))
-                    .then_some(Content::Refused(Reason::Overloaded))
+                    .then_some(Content::Failed(Reason::Overloaded))
             };
             if let Some(content) = reply {
                 self.count(cx, &Response { from: node, round: PREPARING, content });
             }
         }
-        if self.participants.keys().any(|&node| node != here) {
+        if self.participants.keys().any(|&node| node != local) {
             cx.poll_soon();
         }
         self.advance(cx)
@@ -62,7 +62,7 @@ impl CommitOp {
         let read = self.levels.read;
         self.parts.iter().zip(&self.targets).any(|(part, target)| {
             let mut replicas = target.replicas;
-            cx.env.add_keepers(&mut replicas, part.key(), self.levels.quorums);
+            cx.env.add_hint_holders(&mut replicas, part.key(), self.levels.quorums);
             read > Consistency::Quorum
                 || read > Consistency::One && !part.is_validated
                 || replicas.has_stale()
@@ -71,17 +71,17 @@ impl CommitOp {
 
     fn parts_of(&self, node: NodeId) -> impl Iterator<Item = &Part> {
         let parts = self.parts.iter().zip(&self.targets);
-        parts.filter(move |(_, target)| target.place_of(node).is_some()).map(|(part, _)| part)
+        parts.filter(move |(_, target)| target.participant_index(node).is_some()).map(|(part, _)| part)
     }
 
     /// Chooses the replicas of one key as the acceptors. Prefers a key that this node replicates, since the
     /// local vote saves a round.
     fn choose_members(&self, cx: &Context<'_>) -> Option<Members> {
-        let here = cx.env.config.node;
+        let local = cx.env.config.node;
         self.writes().find(|(_, target)| target.participants != 0)?;
         let candidates = self.parts.iter().zip(&self.targets).filter(|(_, target)| target.participants != 0);
-        let (part, target) =
-            candidates.min_by_key(|(part, target)| (!part.is_validated, target.place_of(here).is_none()))?;
+        let (part, target) = candidates
+            .min_by_key(|(part, target)| (!part.is_validated, target.participant_index(local).is_none()))?;
         let replicas = target.replicas.owners_only();
         let acceptors: Vec<NodeId> = if part.is_validated {
             (0..replicas.len()).map(|index| replicas.owner(index)).collect()
@@ -93,7 +93,7 @@ impl CommitOp {
                 .collect()
         };
         let mut nodes: Vec<NodeId> =
-            self.participants.keys().chain(&acceptors).copied().chain([here]).collect();
+            self.participants.keys().chain(&acceptors).copied().chain([local]).collect();
         nodes.sort_unstable();
         nodes.dedup();
         Some(Members { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
@@ -102,9 +102,9 @@ impl CommitOp {
     /// Enters the transaction in this node's table, before any other node can know of it. The entry takes over the locks.
     fn register(&mut self, cx: &mut Context<'_>, header: &Intent, bytes: usize) {
         let Some(members) = self.members.clone() else { return };
-        let here = cx.env.config.node;
-        let parts: Vec<Part> = self.parts_of(here).filter(|_| !self.is_abstaining).cloned().collect();
-        let is_one_batch = members.nodes == [here] && !parts.iter().any(|part| cx.env.is_long(part));
+        let local = cx.env.config.node;
+        let parts: Vec<Part> = self.parts_of(local).filter(|_| !self.is_abstaining).cloned().collect();
+        let is_one_batch = members.nodes == [local] && !parts.iter().any(|part| cx.env.is_large(part));
         let unlogged = (!parts.is_empty() && !is_one_batch).then(|| header.encode_with(parts.iter()));
         let intent = HeldIntent { parts, locks: std::mem::take(&mut self.locks), unlogged };
         let mut entry = Entry::new(members, Some(intent), cx.env.timing(cx.now.mono, bytes));
@@ -116,14 +116,14 @@ impl CommitOp {
     /// Counts a reply to a prepare, a vote or a decision, or the loss of a node.
     pub(super) fn count(&mut self, cx: &mut Context<'_>, response: &Response) {
         let (node, content) = (response.from, &response.content);
-        if matches!(content, Content::Lost) {
+        if matches!(content, Content::PeerLost) {
             self.repairs.remove(&node);
-            self.each_place(node, |target, index| target.written.fail(index));
+            self.for_each_key_of(node, |target, index| target.written.fail(index));
         }
-        let Some(&present) = self.participants.get(&node) else { return };
-        let next = match (present, response.round, content) {
+        let Some(&current) = self.participants.get(&node) else { return };
+        let next = match (current, response.round, content) {
             (Participant::Applied | Participant::Rejected, ..) => return,
-            (_, _, Content::Lost) => Participant::Lost,
+            (_, _, Content::PeerLost) => Participant::Lost,
             (Participant::Preparing, PREPARING, Content::Prepared) => Participant::Prepared,
             (Participant::Preparing, PREPARING, _) => Participant::Rejected,
             (Participant::Voting, VOTING, Content::Voted(PaxosReply::Decided(Decision::Commit)))
@@ -132,7 +132,7 @@ impl CommitOp {
             }
             (Participant::Voting, VOTING, _) => Participant::Prepared,
             // The participant is busy with a write for a recovery. The next poll resends the decision.
-            (Participant::Applying, DECIDING, Content::Refused(Reason::Busy)) => {
+            (Participant::Applying, DECIDING, Content::Failed(Reason::Busy)) => {
                 self.participants.insert(node, Participant::Prepared);
                 return;
             }
@@ -140,15 +140,15 @@ impl CommitOp {
             _ => return,
         };
         self.participants.insert(node, next);
-        if present == Participant::Preparing
+        if current == Participant::Preparing
             && next == Participant::Prepared
             && matches!(self.phase, Phase::Preparing | Phase::Persisting)
         {
-            self.counted.push(node);
+            self.prepared_at_proposal.push(node);
         }
-        let is_in_doubt = matches!(content, Content::Refused(Reason::InDoubt));
+        let is_in_doubt = matches!(content, Content::Failed(Reason::InDoubt));
         for target in &mut self.targets {
-            let Some(index) = target.place_of(node) else { continue };
+            let Some(index) = target.participant_index(node) else { continue };
             match next {
                 Participant::Prepared => target.prepared.ack(index),
                 Participant::Applied => target.written.ack(index),
@@ -156,7 +156,7 @@ impl CommitOp {
             }
             target.in_doubt |= if is_in_doubt { bit(index) } else { 0 };
         }
-        if present == Participant::Voting {
+        if current == Participant::Voting {
             self.count_vote(node, if let Content::Voted(reply) = content { Some(*reply) } else { None });
         }
         if matches!(self.phase, Phase::Applying(_)) {
@@ -164,7 +164,7 @@ impl CommitOp {
         }
     }
 
-    pub(super) fn each_place(&mut self, node: NodeId, mut visit: impl FnMut(&mut Target, usize)) {
+    pub(super) fn for_each_key_of(&mut self, node: NodeId, mut visit: impl FnMut(&mut Target, usize)) {
         for target in &mut self.targets {
             if let Some(index) = target.replicas.index_of(node) {
                 visit(target, index);
@@ -182,13 +182,15 @@ impl CommitOp {
 
     /// Stops waiting for unresponsive nodes, since a retry or a recovery can proceed without them. Their late
     /// replies still count.
-    pub(super) fn skip_silent(&mut self, cx: &Context<'_>) {
-        let is_silent = |node: NodeId| !cx.is_self(node) && !cx.env.is_alive(node);
+    pub(super) fn skip_unresponsive(&mut self, cx: &Context<'_>) {
+        let is_unresponsive = |node: NodeId| !cx.is_self(node) && !cx.env.is_alive(node);
         for (node, participant) in
-            Vec::from_iter(self.participants.clone()).into_iter().filter(|(node, _)| is_silent(*node))
+            Vec::from_iter(self.participants.clone()).into_iter().filter(|(node, _)| is_unresponsive(*node))
         {
             match participant {
-                Participant::Preparing => self.each_place(node, |target, index| target.prepared.fail(index)),
+                Participant::Preparing => {
+                    self.for_each_key_of(node, |target, index| target.prepared.fail(index));
+                }
                 Participant::Voting => self.count_vote(node, None),
                 _ => {}
             }
@@ -197,17 +199,17 @@ impl CommitOp {
 
     pub(super) fn advance_preparing(&mut self, cx: &mut Context<'_>) -> Action {
         if self.targets.iter().any(|target| {
-            !target.prepared.anew().is_met_with(target.participants & !target.in_doubt)
+            !target.prepared.without_replies().is_met_with(target.participants & !target.in_doubt)
                 && target.in_doubt != 0
         }) {
             return Action::fail(Failure::InDoubt);
         }
-        if self.targets.iter().any(|target| target.prepared.verdict() == Verdict::Lost)
+        if self.targets.iter().any(|target| target.prepared.status() == QuorumStatus::Lost)
             || self.learned.get().is_some()
         {
             return self.retry_fresh(cx);
         }
-        if self.targets.iter().any(|target| target.prepared.verdict() == Verdict::Pending) {
+        if self.targets.iter().any(|target| target.prepared.status() == QuorumStatus::Pending) {
             return Action::Wait;
         }
         if self.writes().next().is_none() {
@@ -218,15 +220,15 @@ impl CommitOp {
             // This process was paused. Recovery may have aborted the transaction and deleted its records without it.
             return self.retry_fresh(cx);
         }
-        let here = cx.env.config.node;
+        let local = cx.env.config.node;
         self.phase = Phase::Persisting;
         // An acceptor that is not a participant has a full or failed store.
         let is_voting =
-            |own: &Participant| *own == Participant::Prepared || members.acceptors.contains(&here);
-        if !self.participants.get(&here).is_some_and(is_voting) {
+            |own: &Participant| *own == Participant::Prepared || members.acceptors.contains(&local);
+        if !self.participants.get(&local).is_some_and(is_voting) {
             return self.propose(cx, None);
         }
-        let step = PaxosRequest::Commit { is_decisive: members.acceptors == [here] };
+        let step = PaxosRequest::Commit { is_decisive: members.acceptors == [local] };
         match cx.env.vote(
             cx.shell,
             cx.now.mono,
@@ -254,7 +256,7 @@ impl CommitOp {
                 self.propose(cx, Some(*reply))
             }
             // After a failed write, the vote may or may not be on disk.
-            (Content::Refused(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
+            (Content::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
             // A recovery came first, and this node has not voted.
             _ => self.retry_fresh(cx),
         }
@@ -271,14 +273,14 @@ impl CommitOp {
         }
         let acceptors =
             &self.members.as_ref().expect("only a transaction with members is proposed").acceptors;
-        let (here, mut proposer) = (cx.env.config.node, Proposer::new(Ballot::ZERO, acceptors.len()));
-        if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == here) {
+        let (local, mut proposer) = (cx.env.config.node, Proposer::new(Ballot::ZERO, acceptors.len()));
+        if let Some(index) = acceptors.iter().position(|&acceptor| acceptor == local) {
             proposer.on_reply(index, own_vote);
         }
         let (request, step) =
             (cx.op.request(VOTING), PaxosRequest::Commit { is_decisive: proposer.is_one_vote_short() });
         let message = Message::Paxos { request, transaction: self.id, step, members: None };
-        for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != here) {
+        for (index, &node) in acceptors.iter().enumerate().filter(|&(_, &node)| node != local) {
             if self.participants.get(&node) == Some(&Participant::Prepared) && cx.send(node, &message) {
                 self.participants.insert(node, Participant::Voting);
             } else {
@@ -290,7 +292,9 @@ impl CommitOp {
     }
 
     pub(super) fn advance_proposing(&mut self, cx: &mut Context<'_>) -> Action {
-        let Phase::Proposing(proposer) = &mut self.phase else { unreachable!("only called in the proposing phase") };
+        let Phase::Proposing(proposer) = &mut self.phase else {
+            unreachable!("only called in the proposing phase")
+        };
         // A decision that this node has acknowledged takes precedence: after that the records may be deleted,
         // and other nodes presume an abort.
         match self.learned.get().map_or_else(|| proposer.advance(), |decision| NextStep::Decided(*decision)) {
@@ -319,15 +323,15 @@ impl CommitOp {
         let message = Message::Cancel { request: cx.op.request(PREPARING), transaction: self.id };
         let is_durable = self.members.take().is_some();
         for (node, participant) in std::mem::take(&mut self.participants) {
-            let holds_something =
+            let may_hold_state =
                 participant == Participant::Preparing || is_durable && participant != Participant::Rejected;
-            if holds_something && !cx.is_self(node) {
+            if may_hold_state && !cx.is_self(node) {
                 cx.shell.send(node, &message);
             }
         }
         if is_durable {
             cx.env.cancel(cx.shell, cx.now.mono, self.id);
         }
-        self.locks.give_back(cx.shell);
+        self.locks.release(cx.shell);
     }
 }

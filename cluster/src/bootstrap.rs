@@ -1,0 +1,389 @@
+//! Cluster bootstrap: how fresh nodes form exactly one cluster.
+//!
+//! A node without seeds forms a single-node cluster. A node with a persisted topology already belongs to a
+//! cluster and never bootstraps. A fresh node with seeds is either admitted to the cluster of a reachable
+//! node, or bootstraps one together with the other fresh nodes:
+//!
+//! 1. Fresh nodes periodically exchange their [`BootstrapStatus`]. From the statuses each node computes its *core*,
+//!    the transitive closure of the seed relation: itself, its seeds, their seeds, and so on. No cluster
+//!    forms while any core node is unresponsive or reports an unreachable seed.
+//! 2. Once the core has been complete and stable for a while, its lowest ID proposes, provided that every
+//!    core node's seeds lead back to it. The proposer requests a [`Promise`] from the core and from all other
+//!    fresh nodes that it can reach.
+//! 3. A node promises one attempt at a time, and persists the promise before replying. It is released only
+//!    when the proposer reports that the attempt has ended ([`BootstrapStatus::aborted_attempts`]), when the proposer restarts,
+//!    still fresh, with a new incarnation, or when the node finds an existing cluster.
+//! 4. When the whole core has promised, and the other nodes have promised or timed out, the proposer persists
+//!    the topology. That write is the commit point that creates the cluster. The proposer then sends the
+//!    topology to all participants, and members send it to any of them that later reports being fresh.
+//!
+//! This is two-phase commit (Gray 1978) with presumed abort (Mohan and Lindsay 1983): the coordinator forgets
+//! its undecided attempts when it restarts. The protocol blocks while the proposer is down between promise
+//! and outcome. That costs nothing, because the proposer is a transitive seed of every core node, and no
+//! cluster may form while such a node is unreachable anyway.
+//!
+//! # Why only one cluster forms
+//! The nodes that promised include a set that is closed under the seed relation. If any two such sets
+//! intersect, a second cluster would need a node to promise both. They intersect if any two seed lists do, or
+//! if all lists lead to one strongly connected group of nodes, as with a shared list, a chain or a cycle.
+//! Seed lists may change across restarts, provided that the condition holds for the old and new lists
+//! together.
+//!
+//! No protocol can do better: if two groups of nodes name only themselves, the group that starts first cannot
+//! know of the other. For the same reason, a node whose only seed is itself forms a second cluster after
+//! losing its disk, unless a member of the first reaches it in time. Configure more than one seed.
+//!
+//! # Rejoining after disk loss
+//! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
+//! it the topology, which lists it as owning data that it does not have. The node reclaims its membership
+//! with an incarnation higher than the recorded one ([`Topology::admit`]), and [`BootstrapEffect::Join`] then reports
+//! that its disk was lost. Under a different ID it is simply a new node.
+//!
+//! If a proposer and its disk are lost permanently, a promise to it stays binding until the operator removes
+//! the promising node's data directory, which holds nothing else yet. [`WaitReason::Promise`] names the proposer
+//! for the log.
+
+mod admission;
+mod api;
+mod attempt;
+mod message;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+pub use self::admission::handle_fresh_node;
+pub use self::api::{BootstrapEffect, BootstrapEvent, BootstrapOptions, Promise, WaitReason};
+use self::attempt::{Attempt, Settling};
+pub use self::message::{
+    AdmissionError, BOOTSTRAP_NODES_MAX, BootstrapBallot, BootstrapMessage, BootstrapStatus, SEEDS_MAX,
+    SeedView,
+};
+use self::view::View;
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+use crate::topology::{Endpoint, Member, MemberState, Topology};
+
+/// Interval at which statuses and unanswered proposals are resent, in milliseconds.
+pub const STATUS_INTERVAL_MS: u64 = 250;
+/// Minimum interval between two statuses, in milliseconds.
+const STATUS_INTERVAL_MS_MIN: u64 = 20;
+/// How long a node counts as reachable after its last status, in milliseconds.
+pub const ALIVE_MS: u64 = 2_000;
+
+/// The bootstrap state machine of a node that does not belong to a cluster yet.
+#[derive(Debug)]
+pub struct Bootstrap {
+    options: BootstrapOptions,
+    seeds: Vec<SeedView>,
+    view: View,
+    /// The promise that binds this node.
+    promise: Option<Promise>,
+    attempt: Option<Attempt>,
+    /// Number of attempts that this incarnation has started. All but the current one have ended.
+    attempts: u64,
+    retry_at: MonoMicros,
+    /// Nodes outside the core that had promised another proposer, each with the time until which it is not
+    /// invited again.
+    skipped_until: BTreeMap<NodeId, MonoMicros>,
+    settling: Settling,
+    seq: u64,
+    status_at: Option<MonoMicros>,
+    /// Whether the last status sent is out of date.
+    is_status_stale: bool,
+    is_done: bool,
+    /// Whether the node has lost its disk and is reclaiming its membership under the incarnation now in
+    /// `options`.
+    is_returning: bool,
+    /// Makes this node propose even if it is not the lowest ID. The simulation uses this to create competing
+    /// proposers, since complete views always select a single one.
+    #[cfg(test)]
+    is_competing_proposer: bool,
+}
+
+impl Bootstrap {
+    /// Starts bootstrap at `now`. `promise` is the last one persisted by [`BootstrapEffect::SavePromise`].
+    ///
+    /// Bootstrap may complete immediately, in which case `effects` receives [`BootstrapEffect::Join`].
+    pub fn start(
+        mut options: BootstrapOptions,
+        promise: Option<Promise>,
+        now: MonoMicros,
+        effects: &mut Vec<BootstrapEffect>,
+    ) -> Bootstrap {
+        options.seeds.truncate(SEEDS_MAX);
+        let seeds = options.seeds.iter().map(|addr| SeedView { addr: addr.clone(), node: None }).collect();
+        let mut bootstrap = Bootstrap {
+            options,
+            seeds,
+            view: View::default(),
+            promise,
+            attempt: None,
+            attempts: 0,
+            retry_at: now,
+            skipped_until: BTreeMap::new(),
+            settling: Settling::default(),
+            seq: 0,
+            status_at: None,
+            is_status_stale: true,
+            is_done: false,
+            is_returning: false,
+            #[cfg(test)]
+            is_competing_proposer: false,
+        };
+        if bootstrap.promise.is_none() && bootstrap.seeds.is_empty() {
+            let topology = bootstrap.build_topology(bootstrap.cluster_id(0), []);
+            bootstrap.join(topology, false, effects);
+        }
+        bootstrap
+    }
+
+    /// Whether the node belongs to a cluster, that is, [`BootstrapEffect::Join`] has been emitted.
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    /// Handles one event at `now` and appends the resulting effects.
+    pub fn step(&mut self, now: MonoMicros, event: BootstrapEvent, effects: &mut Vec<BootstrapEffect>) {
+        if self.is_done {
+            return;
+        }
+        match event {
+            BootstrapEvent::SeedResolved { seed, node } => self.resolve(seed, Some(node)),
+            BootstrapEvent::SeedIsSelf { seed } => self.resolve(seed, Some(self.options.member.id)),
+            BootstrapEvent::SeedLost { seed } => self.resolve(seed, None),
+            BootstrapEvent::Message { from, message } => self.handle_message(now, from, message, effects),
+            BootstrapEvent::Tick => {}
+        }
+        self.advance(now, effects);
+    }
+
+    /// The condition that bootstrap is currently waiting for.
+    pub fn wait_reason(&self, now: MonoMicros) -> WaitReason {
+        if self.is_done {
+            return WaitReason::Done;
+        }
+        if let Some(promise) = &self.promise {
+            return WaitReason::Promise(Box::new(promise.clone()));
+        }
+        if let Some(attempt) = &self.attempt {
+            return WaitReason::Agreement {
+                missing: attempt.invited.values().filter(|&&accepted| !accepted).count(),
+            };
+        }
+        let me = self.options.member.id;
+        match self.core(now) {
+            Err(missing) => missing,
+            Ok(None) => WaitReason::Invitation,
+            Ok(Some(core)) => match core.first() {
+                Some(&lowest) if lowest != me => WaitReason::Proposal { from: lowest },
+                _ => WaitReason::Settling { nodes: core.len() + self.optional_nodes(now, &core).len() },
+            },
+        }
+    }
+
+    fn resolve(&mut self, seed: usize, node: Option<NodeId>) {
+        if let Some(seed) = self.seeds.get_mut(seed)
+            && seed.node != node
+        {
+            seed.node = node;
+            self.is_status_stale = true;
+        }
+    }
+
+    fn handle_message(
+        &mut self,
+        now: MonoMicros,
+        from: NodeId,
+        message: BootstrapMessage,
+        effects: &mut Vec<BootstrapEffect>,
+    ) {
+        match message {
+            BootstrapMessage::Status(status) if status.member.id == from => {
+                if self.view.record(now, *status) {
+                    self.is_status_stale = true;
+                }
+            }
+            BootstrapMessage::Propose { ballot, addr, replication_factor } => {
+                let is_ours =
+                    ballot.proposer == from && replication_factor == self.options.replication_factor;
+                if is_ours && !self.view.has_aborted(&ballot) {
+                    self.handle_proposal(now, Promise { ballot, addr }, effects);
+                }
+            }
+            BootstrapMessage::Accept { ballot } => self.handle_accept(from, ballot),
+            BootstrapMessage::Busy { ballot, holder } => self.handle_busy(now, from, ballot, holder),
+            BootstrapMessage::Formed { cluster_id } if self.options.has_data => {
+                effects.push(BootstrapEffect::Rejected(AdmissionError::HasData { cluster: cluster_id }));
+            }
+            BootstrapMessage::Formed { .. } => {
+                self.end_attempt(now);
+                self.request_admission(from, effects);
+            }
+            BootstrapMessage::Topology(topology) => self.handle_topology(now, from, *topology, effects),
+            BootstrapMessage::Rejected(error) => effects.push(BootstrapEffect::Rejected(error)),
+            BootstrapMessage::Status(_) | BootstrapMessage::Admit { .. } => {}
+        }
+    }
+
+    fn request_admission(&self, to: NodeId, effects: &mut Vec<BootstrapEffect>) {
+        let member = Box::new(self.options.member.clone());
+        effects.push(BootstrapEffect::Send { to, message: BootstrapMessage::Admit { member } });
+    }
+
+    /// Handles the topology of an existing cluster, joining it if it lists this node.
+    fn handle_topology(
+        &mut self,
+        now: MonoMicros,
+        from: NodeId,
+        topology: Topology,
+        effects: &mut Vec<BootstrapEffect>,
+    ) {
+        let (options, id) = (&self.options, self.options.member.id);
+        if topology.cluster_name != options.cluster_name {
+            let (cluster, node) = (topology.cluster_name, options.cluster_name.clone());
+            return effects.push(BootstrapEffect::Rejected(AdmissionError::ClusterName { cluster, node }));
+        }
+        let has_promised =
+            self.promise.as_ref().is_some_and(|promise| promise.ballot.cluster_id == topology.cluster_id);
+        if self.options.has_data && !has_promised {
+            let cluster = topology.cluster_id;
+            return effects.push(BootstrapEffect::Rejected(AdmissionError::HasData { cluster }));
+        }
+        match topology.state(id) {
+            None => {}
+            Some(MemberState::Left) => {
+                effects.push(BootstrapEffect::Rejected(AdmissionError::IdInUse { id }));
+            }
+            Some(MemberState::Active | MemberState::Leaving) if !has_promised => {
+                self.handle_disk_loss(now, from, topology, effects);
+            }
+            Some(_) => self.join(topology, false, effects),
+        }
+    }
+
+    /// Handles disk loss: `topology` lists this node as an owner of data, but the disk has no record of that.
+    /// The node requests readmission under a higher incarnation, and joins once the topology shows that
+    /// incarnation.
+    fn handle_disk_loss(
+        &mut self,
+        now: MonoMicros,
+        from: NodeId,
+        topology: Topology,
+        effects: &mut Vec<BootstrapEffect>,
+    ) {
+        let id = self.options.member.id;
+        let recorded = topology.members.get(&id).map_or(0, |member| member.incarnation);
+        let requested = self.options.member.incarnation;
+        if self.is_returning && recorded == requested {
+            return self.join(topology, true, effects);
+        }
+        if self.is_returning && recorded > requested {
+            // Another process has claimed this node ID in the meantime.
+            return effects.push(BootstrapEffect::Rejected(AdmissionError::IdInUse { id }));
+        }
+        if !self.is_returning {
+            self.end_attempt(now);
+            self.is_returning = true;
+            self.options.member.incarnation = requested.max(recorded + 1);
+        }
+        self.request_admission(from, effects);
+    }
+
+    /// Joins the cluster of `topology`, which must list this node.
+    fn join(&mut self, mut topology: Topology, has_lost_disk: bool, effects: &mut Vec<BootstrapEffect>) {
+        // The topology lists this node, so there is an entry to renew.
+        let _ = topology.renew(&self.options.member);
+        self.is_done = true;
+        self.attempt = None;
+        let incarnation = self.options.member.incarnation;
+        effects.push(BootstrapEffect::Join { topology, incarnation, has_lost_disk });
+    }
+
+    /// Performs the work that is due at `now`.
+    fn advance(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        if self.is_done {
+            return;
+        }
+        if self.promise.as_ref().is_some_and(|promise| self.view.has_aborted(&promise.ballot)) {
+            self.promise = None;
+        }
+        self.commit_or_abort(now, effects);
+        if self.is_done {
+            return;
+        }
+        self.propose(now, effects);
+        self.send_proposals(now, effects);
+        self.announce(now, effects);
+    }
+
+    /// Broadcasts this node's status, and requests connections to all known fresh nodes.
+    fn announce(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        let pause_ms = if self.is_status_stale { STATUS_INTERVAL_MS_MIN } else { STATUS_INTERVAL_MS };
+        if self.status_at.is_some_and(|at| now.micros_since(at) < pause_ms * 1_000) {
+            return;
+        }
+        self.is_status_stale = false;
+        self.status_at = Some(now);
+        self.view.drop_stale(now);
+        self.skipped_until.retain(|_, until| *until > now);
+        let me = self.options.member.id;
+        let status = self.status(now);
+        let mut to: BTreeSet<NodeId> = self.seeds.iter().filter_map(|seed| seed.node).collect();
+        let mut dial_targets: BTreeMap<NodeId, Endpoint> = BTreeMap::new();
+        for peer_status in self.view.all_alive(now) {
+            dial_targets.extend(peer_status.reachable.iter().cloned());
+        }
+        if let Some(Promise { ballot, addr }) = &self.promise {
+            dial_targets.entry(ballot.proposer).or_insert_with(|| addr.clone());
+        }
+        for peer_status in self.view.all_alive(now) {
+            dial_targets.insert(peer_status.member.id, peer_status.member.peer_addr.clone());
+        }
+        to.extend(self.view.nodes().chain(dial_targets.keys().copied()));
+        for (node, addr) in dial_targets.into_iter().filter(|&(node, _)| node != me) {
+            effects.push(BootstrapEffect::Dial { node, addr });
+        }
+        for to in to.into_iter().filter(|&node| node != me) {
+            let message = BootstrapMessage::Status(Box::new(status.clone()));
+            effects.push(BootstrapEffect::Send { to, message });
+        }
+    }
+
+    fn status(&mut self, now: MonoMicros) -> BootstrapStatus {
+        self.seq += 1;
+        let reachable = self.view.all_alive(now);
+        BootstrapStatus {
+            member: self.options.member.clone(),
+            seq: self.seq,
+            replication_factor: self.options.replication_factor,
+            aborted_attempts: self.attempts - u64::from(self.attempt.is_some()),
+            seeds: self.seeds.clone(),
+            reachable: reachable.map(|status| (status.member.id, status.member.peer_addr.clone())).collect(),
+        }
+    }
+
+    fn core(&self, now: MonoMicros) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
+        self.view.core(now, self.options.member.id, &self.seeds, self.options.replication_factor)
+    }
+
+    /// The fresh nodes outside the core that are also invited to the new cluster.
+    fn optional_nodes(&self, now: MonoMicros, core: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        self.view
+            .all_alive(now)
+            .filter(|status| status.replication_factor == self.options.replication_factor)
+            .map(|status| status.member.id)
+            .filter(|node| !core.contains(node) && !self.skipped_until.contains_key(node))
+            .collect()
+    }
+
+    fn build_topology(&self, cluster_id: u128, others: impl IntoIterator<Item = Member>) -> Topology {
+        let BootstrapOptions { member, cluster_name, replication_factor, .. } = &self.options;
+        let members = others.into_iter().chain([member.clone()]);
+        Topology::bootstrap(cluster_id, cluster_name, *replication_factor, members)
+    }
+}
+
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;

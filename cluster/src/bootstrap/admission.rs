@@ -1,0 +1,37 @@
+//! The member side of bootstrap: replies to nodes that do not belong to a cluster yet.
+
+use super::BootstrapMessage;
+use crate::node::NodeId;
+use crate::topology::{Topology, TopologyChanges};
+
+/// Handles a bootstrap message on a cluster member, and returns the topology change and the reply. The change
+/// must be durable before the reply is sent.
+///
+/// A fresh node that is not in the topology is told to request admission, and is then
+/// [admitted](Topology::admit) as Joining. A fresh node that is in the topology is sent it, and reclaims its
+/// membership if this shows that it has lost its disk. (The [handshake](crate::handshake) has ensured that no
+/// other live process has its ID.)
+///
+/// When a handshake reveals a fresh peer (cluster ID 0), a member should send [`BootstrapMessage::Formed`]
+/// unprompted, so that a seed that lost its disk learns that the cluster exists.
+pub fn handle_fresh_node(
+    topology: &mut Topology,
+    from: NodeId,
+    message: &BootstrapMessage,
+) -> (TopologyChanges, Option<BootstrapMessage>) {
+    match message {
+        BootstrapMessage::Status(_) | BootstrapMessage::Propose { .. } => {
+            let response = if topology.members.contains_key(&from) {
+                BootstrapMessage::Topology(Box::new(topology.clone()))
+            } else {
+                BootstrapMessage::Formed { cluster_id: topology.cluster_id }
+            };
+            (TopologyChanges::default(), Some(response))
+        }
+        BootstrapMessage::Admit { member } if member.id == from => match topology.admit(member) {
+            Ok(changed) => (changed, Some(BootstrapMessage::Topology(Box::new(topology.clone())))),
+            Err(error) => (TopologyChanges::default(), Some(BootstrapMessage::Rejected(error.into()))),
+        },
+        _ => (TopologyChanges::default(), None),
+    }
+}

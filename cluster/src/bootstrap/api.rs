@@ -1,0 +1,157 @@
+//! Inputs and outputs of the bootstrap state machine.
+
+use super::{AdmissionError, BootstrapBallot, BootstrapMessage};
+use crate::node::NodeId;
+use crate::topology::{Endpoint, Member, Topology};
+use crate::wire::{Malformed, Reader};
+
+/// A node's bootstrap configuration.
+#[derive(Clone, Debug)]
+pub struct BootstrapOptions {
+    /// The node's prospective topology entry, with the incarnation of this start. Its state is ignored.
+    pub member: Member,
+    pub cluster_name: String,
+    pub replication_factor: u8,
+    /// The configured seeds, which may include the node itself. Those beyond [`SEEDS_MAX`](super::SEEDS_MAX)
+    /// are ignored.
+    pub seeds: Vec<Endpoint>,
+    /// How long the set of nodes must be stable before a cluster is proposed, in milliseconds.
+    pub settle_ms: u64,
+    /// Random bits from which the cluster ID is derived if this node proposes.
+    pub random: u128,
+    /// Whether the store holds data from an earlier cluster. Such a node may bootstrap a new cluster, but
+    /// never joins an existing one, which might have deleted the keys that it brings.
+    pub has_data: bool,
+}
+
+/// A promise to a proposer, persisted until the node belongs to a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Promise {
+    /// The proposer and attempt that were promised.
+    pub ballot: BootstrapBallot,
+    pub addr: Endpoint,
+}
+
+impl Promise {
+    const FORMAT: u8 = 1;
+
+    /// Encodes the promise for disk.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = vec![Promise::FORMAT];
+        self.ballot.encode(&mut out);
+        self.addr.encode(&mut out);
+        out
+    }
+
+    /// Decodes a promise that occupies all of `bytes`.
+    pub fn decode(bytes: &[u8]) -> Result<Promise, Malformed> {
+        let mut reader = Reader::new(bytes);
+        if reader.u8()? != Promise::FORMAT {
+            return Err(Malformed);
+        }
+        let promise =
+            Promise { ballot: BootstrapBallot::decode(&mut reader)?, addr: Endpoint::decode(&mut reader)? };
+        reader.end()?;
+        Ok(promise)
+    }
+}
+
+/// An input to the bootstrap state machine.
+#[derive(Clone, Debug)]
+pub enum BootstrapEvent {
+    /// The handshake with a seed has completed and identified it as `node`.
+    SeedResolved {
+        /// Index into [`BootstrapOptions::seeds`].
+        seed: usize,
+        /// The node at the seed's address.
+        node: NodeId,
+    },
+    /// A seed turned out to be this node itself.
+    SeedIsSelf {
+        /// Index into [`BootstrapOptions::seeds`].
+        seed: usize,
+    },
+    /// The connection to a seed was lost.
+    SeedLost {
+        /// Index into [`BootstrapOptions::seeds`].
+        seed: usize,
+    },
+    /// A message from an authenticated peer.
+    Message { from: NodeId, message: BootstrapMessage },
+    /// A timer tick, expected about every 100 ms.
+    Tick,
+}
+
+/// An action for the caller. Perform effects in order, and make each save durable before starting any later
+/// effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BootstrapEffect {
+    /// Persist the promise durably, replacing any earlier one.
+    SavePromise(Promise),
+    /// Send the message over any link to the node; drop it if there is none.
+    Send { to: NodeId, message: BootstrapMessage },
+    /// Connect to the node unless there is already a link. Emitted repeatedly.
+    Dial {
+        node: NodeId,
+        /// The node's peer address.
+        addr: Endpoint,
+    },
+    /// The node now belongs to this cluster: persist all fields durably, then act on them.
+    ///
+    /// This is the state machine's final decision. From now on [`handle_fresh_node`](super::handle_fresh_node) handles messages from
+    /// fresh nodes.
+    Join {
+        topology: Topology,
+        /// The node's incarnation: the one in its options, or a higher one.
+        incarnation: u64,
+        /// Whether the topology lists the node as owning data that this disk does not hold.
+        has_lost_disk: bool,
+    },
+    /// The node cannot be admitted with its current configuration: report this to the operator and stop.
+    Rejected(AdmissionError),
+}
+
+/// Why no cluster has formed yet, displayed as one log line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WaitReason {
+    /// Bootstrap is complete: the node belongs to a cluster.
+    #[error("done: this node belongs to a cluster")]
+    Done,
+    /// A seed cannot be reached.
+    #[error("cannot reach seed {addr}, which is in the seed list of node {listed_by:?}")]
+    Seed {
+        addr: Endpoint,
+        /// The node that is configured with this seed.
+        listed_by: NodeId,
+    },
+    /// A required node is unresponsive.
+    #[error("node {node:?} is connected to the seeds but does not respond to this node")]
+    Unresponsive { node: NodeId },
+    /// A required node is configured with a different replication factor.
+    #[error("node {node:?} is configured with replication factor {theirs}, this node with {ours}")]
+    ReplicationFactor { node: NodeId, ours: u8, theirs: u8 },
+    /// The node has promised an attempt whose outcome it does not know.
+    #[error("node {:?} at {} proposed a cluster; waiting for its outcome", .0.ballot.proposer, .0.addr)]
+    Promise(Box<Promise>),
+    /// The seeds will form the cluster among themselves, and then invite or admit this node.
+    #[error("waiting for the seeds to form the cluster")]
+    Invitation,
+    /// Another node is the proposer.
+    #[error("waiting for node {from:?} to propose the cluster")]
+    Proposal {
+        /// The expected proposer.
+        from: NodeId,
+    },
+    /// All required nodes are present, and more may still arrive.
+    #[error("{nodes} nodes are ready to form a cluster")]
+    Settling {
+        /// Number of nodes present, including this one.
+        nodes: usize,
+    },
+    /// This node has proposed and is waiting for promises.
+    #[error("waiting for {missing} nodes to agree")]
+    Agreement {
+        /// Number of nodes that have not promised.
+        missing: usize,
+    },
+}

@@ -1,0 +1,235 @@
+//! Bootstrap attempts: proposing, promising, and committing or aborting.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_storage::key::murmur3_128;
+
+use super::{Bootstrap, BootstrapBallot, BootstrapEffect, BootstrapMessage, Promise, STATUS_INTERVAL_MS};
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+use crate::topology::Member;
+
+/// How long an attempt waits for nodes outside the core, in milliseconds.
+pub(super) const OPTIONAL_TIMEOUT_MS: u64 = 1_000;
+/// How long an attempt waits for the core, in milliseconds.
+pub(super) const ATTEMPT_TIMEOUT_MS: u64 = 4_000;
+/// Minimum backoff after a failed attempt, in milliseconds. Random jitter adds up to the same amount.
+const BACKOFF_MS: u64 = 500;
+/// A complete core waits at most this many settle periods for the set of other nodes to stabilize.
+const SETTLE_PERIODS_MAX: u64 = 5;
+
+/// An attempt in progress.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    ballot: BootstrapBallot,
+    since: MonoMicros,
+    sent_at: Option<MonoMicros>,
+    /// The invited nodes, and whether each has promised.
+    pub(super) invited: BTreeMap<NodeId, bool>,
+}
+
+/// The nodes that would be invited, and since when each set has been stable.
+#[derive(Debug, Default)]
+pub(super) struct Settling {
+    core: BTreeMap<NodeId, u64>,
+    core_since: MonoMicros,
+    optional_nodes: BTreeMap<NodeId, u64>,
+    optional_since: MonoMicros,
+}
+
+impl Bootstrap {
+    /// Handles another node's request for a promise.
+    pub(super) fn handle_proposal(
+        &mut self,
+        now: MonoMicros,
+        proposal: Promise,
+        effects: &mut Vec<BootstrapEffect>,
+    ) {
+        let (ballot, me) = (proposal.ballot, self.options.member.id);
+        let bound_to = match &self.promise {
+            Some(current) if self.view.has_aborted(&current.ballot) => None,
+            Some(current) if current.ballot.proposer == ballot.proposer => {
+                // A proposer runs one attempt at a time, so a later attempt implies that the earlier one has
+                // ended.
+                let order = |ballot: &BootstrapBallot| (ballot.incarnation, ballot.attempt);
+                if order(&ballot) < order(&current.ballot) {
+                    return;
+                }
+                None
+            }
+            Some(current) => Some(current.ballot.proposer),
+            None if self.attempt.is_some() && me < ballot.proposer => Some(me),
+            None => None,
+        };
+        let message = if let Some(holder) = bound_to {
+            BootstrapMessage::Busy { ballot, holder }
+        } else {
+            // A proposer yields to a lower ID, and must end its own attempt before it promises.
+            self.end_attempt(now);
+            if self.promise.as_ref() != Some(&proposal) {
+                self.promise = Some(proposal.clone());
+                effects.push(BootstrapEffect::SavePromise(proposal));
+            }
+            BootstrapMessage::Accept { ballot }
+        };
+        effects.push(BootstrapEffect::Send { to: ballot.proposer, message });
+    }
+
+    pub(super) fn handle_accept(&mut self, from: NodeId, ballot: BootstrapBallot) {
+        if let Some(attempt) = &mut self.attempt
+            && attempt.ballot == ballot
+            && let Some(has_promised) = attempt.invited.get_mut(&from)
+        {
+            *has_promised = true;
+        }
+    }
+
+    /// Handles a reply that `from` has promised `holder`. A node outside the core is left out of the attempt.
+    /// For a core node, the proposer with the higher ID yields.
+    pub(super) fn handle_busy(
+        &mut self,
+        now: MonoMicros,
+        from: NodeId,
+        ballot: BootstrapBallot,
+        holder: NodeId,
+    ) {
+        let Ok(core) = self.core(now) else { return };
+        let Some(attempt) = &mut self.attempt else { return };
+        if attempt.ballot != ballot {
+            return;
+        }
+        if core.is_none_or(|core| core.contains(&from)) {
+            if holder < self.options.member.id {
+                self.end_attempt(now);
+            }
+        } else if attempt.invited.get(&from) == Some(&false) {
+            attempt.invited.remove(&from);
+            self.skipped_until.insert(from, now.plus_millis(ATTEMPT_TIMEOUT_MS));
+        }
+    }
+
+    /// Commits the current attempt if it has the required promises, or aborts it on timeout.
+    pub(super) fn commit_or_abort(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        let Some(attempt) = &self.attempt else { return };
+        let age = now.micros_since(attempt.since) / 1_000;
+        let promised: BTreeSet<NodeId> = attempt
+            .invited
+            .iter()
+            .filter(|&(_, &has_promised)| has_promised)
+            .map(|(&node, _)| node)
+            .collect();
+        let me = self.options.member.id;
+        // Recompute the core at commit time, since a node may have disappeared or changed its seeds.
+        let has_core = matches!(self.core(now), Ok(Some(core))
+            if core.iter().all(|node| *node == me || promised.contains(node)));
+        let should_wait = age < OPTIONAL_TIMEOUT_MS && promised.len() < attempt.invited.len();
+        if has_core && !should_wait {
+            let members = promised.iter().filter_map(|&node| self.view.latest(node));
+            let members: Vec<Member> = members.map(|status| status.member.clone()).collect();
+            let topology = self.build_topology(attempt.ballot.cluster_id, members);
+            self.join(topology.clone(), false, effects);
+            for to in promised {
+                let message = BootstrapMessage::Topology(Box::new(topology.clone()));
+                effects.push(BootstrapEffect::Send { to, message });
+            }
+        } else if age >= ATTEMPT_TIMEOUT_MS {
+            self.end_attempt(now);
+        }
+    }
+
+    /// Starts an attempt if this node is the proposer and the set of nodes is stable.
+    pub(super) fn propose(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        let me = self.options.member.id;
+        let (Ok(Some(core)), None, None) = (self.core(now), &self.promise, &self.attempt) else {
+            self.settling = Settling::default();
+            return;
+        };
+        let optional_nodes = self.optional_nodes(now, &core);
+        self.track_stability(now, &core, &optional_nodes);
+        let settled_ms = |since: MonoMicros| now.micros_since(since) / 1_000;
+        let is_settled = settled_ms(self.settling.core_since) >= self.options.settle_ms
+            && (settled_ms(self.settling.optional_since) >= self.options.settle_ms
+                || settled_ms(self.settling.core_since) >= SETTLE_PERIODS_MAX * self.options.settle_ms);
+        if !self.is_proposer(&core) || !is_settled || now < self.retry_at {
+            return;
+        }
+        self.attempts += 1;
+        let ballot = BootstrapBallot {
+            proposer: me,
+            incarnation: self.options.member.incarnation,
+            attempt: self.attempts,
+            cluster_id: self.cluster_id(self.attempts),
+        };
+        let invited = core
+            .iter()
+            .chain(&optional_nodes)
+            .filter(|&&node| node != me)
+            .map(|&node| (node, false))
+            .collect();
+        self.attempt = Some(Attempt { ballot, since: now, sent_at: None, invited });
+        // A node whose only seed is itself needs no promises.
+        self.commit_or_abort(now, effects);
+    }
+
+    /// Whether this node is the proposer.
+    fn is_proposer(&self, core: &BTreeSet<NodeId>) -> bool {
+        #[cfg(test)]
+        if self.is_competing_proposer {
+            return true;
+        }
+        core.first() == Some(&self.options.member.id)
+    }
+
+    fn track_stability(
+        &mut self,
+        now: MonoMicros,
+        core: &BTreeSet<NodeId>,
+        optional_nodes: &BTreeSet<NodeId>,
+    ) {
+        let incarnations = |nodes: &BTreeSet<NodeId>| -> BTreeMap<NodeId, u64> {
+            let incarnation = |node| self.view.latest(node).map_or(0, |status| status.member.incarnation);
+            nodes.iter().map(|&node| (node, incarnation(node))).collect()
+        };
+        let (core, optional_nodes) = (incarnations(core), incarnations(optional_nodes));
+        if core != self.settling.core {
+            (self.settling.core, self.settling.core_since) = (core, now);
+        }
+        if optional_nodes != self.settling.optional_nodes {
+            (self.settling.optional_nodes, self.settling.optional_since) = (optional_nodes, now);
+        }
+        self.settling.optional_since = self.settling.optional_since.max(self.settling.core_since);
+    }
+
+    /// Sends the proposal, and periodically resends it, to the nodes that have not promised.
+    pub(super) fn send_proposals(&mut self, now: MonoMicros, effects: &mut Vec<BootstrapEffect>) {
+        let Some(attempt) = &mut self.attempt else { return };
+        if attempt.sent_at.is_some_and(|at| now.micros_since(at) < STATUS_INTERVAL_MS * 1_000) {
+            return;
+        }
+        attempt.sent_at = Some(now);
+        let replication_factor = self.options.replication_factor;
+        for (&to, _) in attempt.invited.iter().filter(|&(_, &has_promised)| !has_promised) {
+            let (ballot, addr) = (attempt.ballot, self.options.member.peer_addr.clone());
+            let message = BootstrapMessage::Propose { ballot, addr, replication_factor };
+            effects.push(BootstrapEffect::Send { to, message });
+        }
+    }
+
+    /// Aborts the current attempt, if any, and schedules an immediate status broadcast.
+    pub(super) fn end_attempt(&mut self, now: MonoMicros) {
+        if self.attempt.take().is_some() {
+            let jitter = u64::try_from(self.cluster_id(self.attempts) % u128::from(BACKOFF_MS)).unwrap_or(0);
+            self.retry_at = now.plus_millis(BACKOFF_MS + jitter);
+            self.is_status_stale = true;
+        }
+    }
+
+    /// The cluster ID that attempt number `attempt` proposes. Never zero.
+    pub(super) fn cluster_id(&self, attempt: u64) -> u128 {
+        let mut seed = [0u8; 24];
+        let (random, number) = seed.split_at_mut(16);
+        random.copy_from_slice(&self.options.random.to_le_bytes());
+        number.copy_from_slice(&attempt.to_le_bytes());
+        murmur3_128(&seed).max(1)
+    }
+}

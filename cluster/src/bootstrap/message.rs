@@ -1,0 +1,293 @@
+//! Bootstrap messages and their encoding.
+//!
+//! ```text
+//! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | ended: u64
+//!                        seeds: u16 × { address | option of node: u64 } | known: u16 × { node: u64 | address }
+//!          | 2 PROPOSE   ballot | address | replication factor: u8
+//!          | 3 ACCEPT    ballot
+//!          | 4 BUSY      ballot | holder: u64
+//!          | 5 FORMED    cluster id: u128
+//!          | 6 ADMIT     member
+//!          | 7 TOPOLOGY  topology
+//!          | 8 REJECTED  code: u8 | …
+//! ballot = proposer, incarnation, attempt: u64 | cluster id: u128
+//! ```
+//! Integers, strings, addresses, members and topologies are encoded as in the [topology](crate::topology).
+
+use crate::node::NodeId;
+use crate::topology::{CLUSTER_NAME_BYTES_MAX, Endpoint, Member, Topology, TopologyError};
+use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
+
+/// Maximum number of seeds per node.
+pub const SEEDS_MAX: usize = 64;
+/// Maximum number of nodes that bootstrap a cluster together. Further nodes join after it has formed.
+pub const BOOTSTRAP_NODES_MAX: usize = 1_024;
+
+/// Identifies one proposer's attempt to form a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BootstrapBallot {
+    pub proposer: NodeId,
+    pub incarnation: u64,
+    /// The attempt number within that incarnation, starting at 1.
+    pub attempt: u64,
+    /// The proposed cluster ID: unique to this attempt, and never zero.
+    pub cluster_id: u128,
+}
+
+/// A configured seed and the node that it resolves to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SeedView {
+    /// The configured address.
+    pub addr: Endpoint,
+    /// The node currently reachable at that address, if any.
+    pub node: Option<NodeId>,
+}
+
+/// The state that a fresh node periodically broadcasts to all nodes that it can reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BootstrapStatus {
+    /// The node's prospective topology entry.
+    pub member: Member,
+    /// Sequence number within this incarnation. A superseded status is ignored.
+    pub seq: u64,
+    /// The node's configured replication factor.
+    pub replication_factor: u8,
+    /// All of the node's attempts up to this number have aborted.
+    pub aborted_attempts: u64,
+    pub seeds: Vec<SeedView>,
+    /// The fresh nodes from which this node is receiving statuses.
+    pub reachable: Vec<(NodeId, Endpoint)>,
+}
+
+/// A message between fresh nodes, or between a fresh node and a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BootstrapMessage {
+    /// A fresh node's periodic status.
+    Status(Box<BootstrapStatus>),
+    /// Requests a promise not to form any other cluster.
+    Propose {
+        ballot: BootstrapBallot,
+        addr: Endpoint,
+        /// The replication factor of the proposed cluster.
+        replication_factor: u8,
+    },
+    /// The sender has promised, and the promise is durable.
+    Accept { ballot: BootstrapBallot },
+    /// The sender has already promised another proposer.
+    Busy {
+        /// The attempt that is rejected for now.
+        ballot: BootstrapBallot,
+        /// The proposer that holds the promise.
+        holder: NodeId,
+    },
+    /// The sender belongs to a cluster, to which the recipient should request admission.
+    Formed { cluster_id: u128 },
+    /// Requests admission to the recipient's cluster.
+    Admit {
+        /// The topology entry of the requesting node.
+        member: Box<Member>,
+    },
+    /// The topology of the cluster that the recipient belongs to.
+    Topology(Box<Topology>),
+    /// Admission is denied.
+    Rejected(AdmissionError),
+}
+
+/// Why a node is denied admission. The operator must resolve the cause.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionError {
+    /// The node's ID belongs to a live member, or to one that has left.
+    #[error(
+        "node ID {id} belongs to another process in the cluster, or to a member that has left; give this node a new ID \
+         (change or remove --node-id, and remove its data directory)"
+    )]
+    IdInUse { id: NodeId },
+    /// The node is configured with a different cluster name.
+    #[error("the cluster is named {cluster:?}, but this node is configured for {node:?}")]
+    ClusterName { cluster: String, node: String },
+    /// The cluster has reached its maximum number of members.
+    #[error("the cluster has reached its maximum number of members")]
+    Full,
+    /// The cluster already exists, and the node holds data from another cluster.
+    #[error(
+        "its seeds belong to an existing cluster ({cluster:032x}), which a node with data from another cluster cannot join: \
+         list only seeds that are also started with --new-cluster, or no seeds"
+    )]
+    HasData { cluster: u128 },
+}
+
+impl BootstrapBallot {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        for number in [self.proposer.0, self.incarnation, self.attempt] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        out.extend_from_slice(&self.cluster_id.to_le_bytes());
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<BootstrapBallot, Malformed> {
+        let (proposer, incarnation, attempt) = (node(reader)?, reader.u64()?, reader.u64()?);
+        let cluster_id = reader.u128()?;
+        if cluster_id == 0 {
+            Err(Malformed)
+        } else {
+            Ok(BootstrapBallot { proposer, incarnation, attempt, cluster_id })
+        }
+    }
+}
+
+impl BootstrapMessage {
+    /// Appends the encoded message to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            BootstrapMessage::Status(status) => {
+                out.push(1);
+                status.encode(out);
+            }
+            BootstrapMessage::Propose { ballot, addr, replication_factor } => {
+                out.push(2);
+                ballot.encode(out);
+                addr.encode(out);
+                out.push(*replication_factor);
+            }
+            BootstrapMessage::Accept { ballot } => {
+                out.push(3);
+                ballot.encode(out);
+            }
+            BootstrapMessage::Busy { ballot, holder } => {
+                out.push(4);
+                ballot.encode(out);
+                out.extend_from_slice(&holder.0.to_le_bytes());
+            }
+            BootstrapMessage::Formed { cluster_id } => {
+                out.push(5);
+                out.extend_from_slice(&cluster_id.to_le_bytes());
+            }
+            BootstrapMessage::Admit { member } => {
+                out.push(6);
+                member.encode(out);
+            }
+            BootstrapMessage::Topology(topology) => {
+                out.push(7);
+                out.extend_from_slice(&topology.encode());
+            }
+            BootstrapMessage::Rejected(error) => {
+                out.push(8);
+                error.encode(out);
+            }
+        }
+    }
+
+    /// Decodes a message that occupies all of `bytes`.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the encoding is invalid. This includes an unknown topology format, since the
+    /// handshake has negotiated the version.
+    pub fn decode(bytes: &[u8]) -> Result<BootstrapMessage, Malformed> {
+        if let Some((7, encoded)) = bytes.split_first() {
+            let topology = Topology::decode(encoded).map_err(|_| Malformed)?;
+            return Ok(BootstrapMessage::Topology(Box::new(topology)));
+        }
+        let mut reader = Reader::new(bytes);
+        let message = match reader.u8()? {
+            1 => BootstrapMessage::Status(Box::new(BootstrapStatus::decode(&mut reader)?)),
+            2 => BootstrapMessage::Propose {
+                ballot: BootstrapBallot::decode(&mut reader)?,
+                addr: Endpoint::decode(&mut reader)?,
+                replication_factor: reader.u8()?,
+            },
+            3 => BootstrapMessage::Accept { ballot: BootstrapBallot::decode(&mut reader)? },
+            4 => BootstrapMessage::Busy {
+                ballot: BootstrapBallot::decode(&mut reader)?,
+                holder: node(&mut reader)?,
+            },
+            5 => BootstrapMessage::Formed { cluster_id: reader.u128()? },
+            6 => BootstrapMessage::Admit { member: Box::new(Member::decode(&mut reader)?) },
+            8 => BootstrapMessage::Rejected(AdmissionError::decode(&mut reader)?),
+            _ => return Err(Malformed),
+        };
+        reader.end()?;
+        Ok(message)
+    }
+}
+
+impl BootstrapStatus {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.member.encode(out);
+        out.extend_from_slice(&self.seq.to_le_bytes());
+        out.push(self.replication_factor);
+        out.extend_from_slice(&self.aborted_attempts.to_le_bytes());
+        put_count(out, self.seeds.len());
+        for seed in &self.seeds {
+            seed.addr.encode(out);
+            put_option(out, seed.node, |out, node| out.extend_from_slice(&node.0.to_le_bytes()));
+        }
+        put_count(out, self.reachable.len());
+        for (node, addr) in &self.reachable {
+            out.extend_from_slice(&node.0.to_le_bytes());
+            addr.encode(out);
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<BootstrapStatus, Malformed> {
+        Ok(BootstrapStatus {
+            member: Member::decode(reader)?,
+            seq: reader.u64()?,
+            replication_factor: reader.u8()?,
+            aborted_attempts: reader.u64()?,
+            seeds: reader.list(SEEDS_MAX, |reader| {
+                Ok(SeedView { addr: Endpoint::decode(reader)?, node: reader.option(node)? })
+            })?,
+            reachable: reader
+                .list(BOOTSTRAP_NODES_MAX, |reader| Ok((node(reader)?, Endpoint::decode(reader)?)))?,
+        })
+    }
+}
+
+impl AdmissionError {
+    fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            AdmissionError::IdInUse { id } => {
+                out.push(1);
+                out.extend_from_slice(&id.0.to_le_bytes());
+            }
+            AdmissionError::ClusterName { cluster, node } => {
+                out.push(2);
+                put_text(out, cluster);
+                put_text(out, node);
+            }
+            AdmissionError::Full => out.push(3),
+            AdmissionError::HasData { cluster } => {
+                out.push(4);
+                out.extend_from_slice(&cluster.to_le_bytes());
+            }
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<AdmissionError, Malformed> {
+        Ok(match reader.u8()? {
+            1 => AdmissionError::IdInUse { id: node(reader)? },
+            2 => AdmissionError::ClusterName {
+                cluster: reader.text(CLUSTER_NAME_BYTES_MAX)?,
+                node: reader.text(CLUSTER_NAME_BYTES_MAX)?,
+            },
+            3 => AdmissionError::Full,
+            4 => AdmissionError::HasData { cluster: reader.u128()? },
+            _ => return Err(Malformed),
+        })
+    }
+}
+
+impl From<TopologyError> for AdmissionError {
+    /// Converts an error from [`Topology::admit`]. The member was decoded, so its fields are known to be
+    /// within their limits.
+    fn from(error: TopologyError) -> AdmissionError {
+        match error {
+            TopologyError::IdAlreadyUsed { id } => AdmissionError::IdInUse { id },
+            _ => AdmissionError::Full,
+        }
+    }
+}
+
+fn node(reader: &mut Reader<'_>) -> Result<NodeId, Malformed> {
+    NodeId::new(reader.u64()?).ok_or(Malformed)
+}

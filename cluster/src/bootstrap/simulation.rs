@@ -1,0 +1,524 @@
+//! Deterministic simulation of bootstrap under faults. In each seeded world, processes start late, crash at
+//! any point and restart, while the network delays, reorders, drops and duplicates messages and cuts links.
+//!
+//! Safety, checked at every step: all persisted topologies belong to one cluster. Liveness, checked after the
+//! faults stop: every process is a member of it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use fastrand::Rng;
+
+use super::*;
+use crate::ring::VNODES_DEFAULT;
+
+/// Default number of simulated worlds. `GYRE_BOOTSTRAP_WORLDS` overrides it.
+const WORLDS: u64 = 300;
+const FAULTS_UNTIL_MS: u64 = 25_000;
+const END_MS: u64 = 60_000;
+const TICK_MS: u64 = 100;
+/// The settle time of a fault-free world.
+pub(super) const SETTLE_MS: u64 = 500;
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SimEvent {
+    Tick { process: usize, incarnation: u64 },
+    Start { process: usize },
+    Crash { process: usize },
+    Partition { pair: (usize, usize) },
+    Heal { pair: (usize, usize) },
+    Linked { from: usize, incarnation: u64, to: usize, is_seed: bool },
+    Arrive { from: usize, to: usize, bytes: Vec<u8> },
+}
+
+enum Role {
+    Down,
+    Fresh(Box<Bootstrap>),
+    Member,
+}
+
+struct Process {
+    id: NodeId,
+    seeds: Vec<usize>,
+    role: Role,
+    /// Number of starts, which is also the incarnation.
+    incarnation: u64,
+    promise: Option<Vec<u8>>,
+    topology: Option<Vec<u8>>,
+    /// The processes that this one can send to.
+    links: BTreeSet<usize>,
+    /// The seed processes with which a handshake has completed.
+    resolved: BTreeSet<usize>,
+}
+
+pub(super) struct World {
+    rng: Rng,
+    now_ms: u64,
+    sequence: u64,
+    queue: BinaryHeap<Reverse<(u64, u64, SimEvent)>>,
+    processes: Vec<Process>,
+    partitioned: BTreeSet<(usize, usize)>,
+    drop_percent: u64,
+    delay_ms: u64,
+    crash_percent: u64,
+    settle_ms: u64,
+    /// Whether processes other than the lowest ID of their core also propose.
+    has_competing_proposers: bool,
+    /// Maximum downtime of a crashed process.
+    pause_ms: u64,
+    faults_until_ms: u64,
+    /// If set, seed lists change across restarts, and every list includes this process.
+    root: Option<usize>,
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        let mut rng = Rng::with_seed(seed);
+        let count = 1 + rng.usize(..8);
+        let root = (rng.u64(..100) < 40).then(|| rng.usize(..count));
+        let seeds = match root {
+            Some(root) => (0..count).map(|_| list_with(&mut rng, count, root)).collect(),
+            None => seed_lists(&mut rng, count),
+        };
+        let drop_percent = [0, 5, 30, 60][rng.usize(..4)];
+        let delay_ms = [2, 50, 400, 3_000][rng.usize(..4)];
+        let crash_percent = [0, 1, 5, 20][rng.usize(..4)];
+        let settle_ms = [0, 100, 1_000][rng.usize(..3)];
+        let pause_ms = [20, 500, 8_000][rng.usize(..3)];
+        let has_competing_proposers = rng.u64(..100) < 50;
+        let mut world = World::with_seeds(seeds, rng);
+        world.drop_percent = drop_percent;
+        world.delay_ms = delay_ms;
+        world.crash_percent = crash_percent;
+        world.settle_ms = settle_ms;
+        world.pause_ms = pause_ms;
+        world.has_competing_proposers = has_competing_proposers;
+        world.faults_until_ms = FAULTS_UNTIL_MS;
+        world.root = root;
+        world.plan_faults();
+        world
+    }
+
+    fn with_seeds(seeds: Vec<Vec<usize>>, mut rng: Rng) -> World {
+        let processes = seeds
+            .into_iter()
+            .map(|seeds| Process {
+                id: NodeId::from_random(rng.u64(..)),
+                seeds,
+                role: Role::Down,
+                incarnation: 0,
+                promise: None,
+                topology: None,
+                links: BTreeSet::new(),
+                resolved: BTreeSet::new(),
+            })
+            .collect();
+        World {
+            rng,
+            now_ms: 0,
+            sequence: 0,
+            queue: BinaryHeap::new(),
+            processes,
+            partitioned: BTreeSet::new(),
+            drop_percent: 0,
+            delay_ms: 0,
+            crash_percent: 0,
+            settle_ms: SETTLE_MS,
+            has_competing_proposers: false,
+            pause_ms: 1,
+            faults_until_ms: 0,
+            root: None,
+        }
+    }
+
+    /// A fault-free world. Each process is given as its seeds and its start time.
+    pub(super) fn fault_free(processes: &[(&[usize], u64)]) -> World {
+        let seeds = processes.iter().map(|(seeds, _)| seeds.to_vec()).collect();
+        let mut world = World::with_seeds(seeds, Rng::with_seed(processes.len() as u64));
+        for (process, &(_, at)) in processes.iter().enumerate() {
+            world.schedule(at, SimEvent::Start { process });
+        }
+        world
+    }
+
+    /// Runs until `end_ms`, and returns each process's membership state according to its own topology.
+    pub(super) fn states_at(&mut self, end_ms: u64) -> Vec<Option<MemberState>> {
+        self.run_until(end_ms);
+        let topologies = self.topologies();
+        let states = self.processes.iter().enumerate();
+        states.map(|(index, process)| topologies.get(&index)?.state(process.id)).collect()
+    }
+
+    pub(super) fn wait_reason(&self, process: usize) -> WaitReason {
+        match &self.processes[process].role {
+            Role::Fresh(bootstrap) => bootstrap.wait_reason(self.now()),
+            Role::Down | Role::Member => WaitReason::Done,
+        }
+    }
+
+    fn plan_faults(&mut self) {
+        let count = self.processes.len();
+        let spread = [1, 500, 10_000][self.rng.usize(..3)];
+        let crashes_max = [2, 20][self.rng.usize(..2)];
+        for process in 0..count {
+            let at = self.rng.u64(..spread);
+            self.schedule(at, SimEvent::Start { process });
+            // Every process is restarted after the faults stop.
+            self.schedule(FAULTS_UNTIL_MS + 100, SimEvent::Start { process });
+            let crashes = if self.rng.u64(..100) < 40 { 1 + self.rng.u64(..crashes_max) } else { 0 };
+            for _ in 0..crashes {
+                let at = self.rng.u64(..FAULTS_UNTIL_MS);
+                self.schedule(at, SimEvent::Crash { process });
+            }
+        }
+        for _ in 0..self.rng.u64(..6) {
+            let pair = (self.rng.usize(..count), self.rng.usize(..count));
+            let pair = (pair.0.min(pair.1), pair.0.max(pair.1));
+            let (from, length) = (self.rng.u64(..FAULTS_UNTIL_MS), self.rng.u64(..15_000));
+            self.schedule(from, SimEvent::Partition { pair });
+            self.schedule((from + length).min(FAULTS_UNTIL_MS), SimEvent::Heal { pair });
+        }
+    }
+
+    fn schedule(&mut self, ms: u64, sim_event: SimEvent) {
+        self.sequence += 1;
+        self.queue.push(Reverse((self.now_ms + ms, self.sequence, sim_event)));
+    }
+
+    fn has_faults(&self) -> bool {
+        self.now_ms < self.faults_until_ms
+    }
+
+    fn delay(&mut self) -> u64 {
+        let longest = if self.has_faults() { self.delay_ms } else { 20 };
+        1 + self.rng.u64(..longest)
+    }
+
+    fn now(&self) -> MonoMicros {
+        MonoMicros(1).plus_millis(self.now_ms)
+    }
+
+    fn is_up(&self, process: usize) -> bool {
+        !matches!(self.processes[process].role, Role::Down)
+    }
+
+    fn can_reach(&self, a: usize, b: usize) -> bool {
+        self.is_up(a) && self.is_up(b) && !self.partitioned.contains(&(a.min(b), a.max(b)))
+    }
+
+    fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.processes.iter().position(|process| process.id == node)
+    }
+
+    fn run(&mut self) {
+        self.run_until(END_MS);
+        self.assert_all_joined();
+    }
+
+    fn run_until(&mut self, end_ms: u64) {
+        while self.queue.peek().is_some_and(|Reverse((at, ..))| *at <= end_ms) {
+            let Some(Reverse((at, _, sim_event))) = self.queue.pop() else { break };
+            self.now_ms = at;
+            self.handle_event(sim_event);
+        }
+        self.now_ms = end_ms;
+    }
+
+    fn handle_event(&mut self, sim_event: SimEvent) {
+        match sim_event {
+            SimEvent::Start { process } if !self.is_up(process) => self.start(process),
+            SimEvent::Start { .. } => {}
+            SimEvent::Crash { process } => self.crash(process),
+            SimEvent::Tick { process, incarnation } => {
+                if self.processes[process].incarnation == incarnation && self.is_up(process) {
+                    self.schedule(TICK_MS, SimEvent::Tick { process, incarnation });
+                    self.dial_seeds(process);
+                    self.feed(process, BootstrapEvent::Tick);
+                }
+            }
+            SimEvent::Partition { pair } => {
+                self.partitioned.insert(pair);
+                self.unlink(pair.0, pair.1);
+                self.unlink(pair.1, pair.0);
+            }
+            SimEvent::Heal { pair } => {
+                self.partitioned.remove(&pair);
+            }
+            SimEvent::Linked { from, incarnation, to, is_seed } => {
+                if self.processes[from].incarnation == incarnation && self.can_reach(from, to) {
+                    self.linked(from, to, is_seed);
+                }
+            }
+            SimEvent::Arrive { from, to, bytes } => {
+                if self.can_reach(to, to) {
+                    self.arrive(from, to, &bytes);
+                }
+            }
+        }
+    }
+
+    fn start(&mut self, index: usize) {
+        if let Some(root) = self.root
+            && self.rng.u64(..100) < 50
+        {
+            self.processes[index].seeds = list_with(&mut self.rng, self.processes.len(), root);
+        }
+        let (random, now, settle_ms) = (u128::from(self.rng.u64(..)) << 64, self.now(), self.settle_ms);
+        // Competing proposers stop with the faults, so that the designated one can win.
+        let has_competing_proposers = self.has_competing_proposers && self.has_faults();
+        let process = &mut self.processes[index];
+        process.incarnation += 1;
+        let (incarnation, member) = (process.incarnation, member(process.id, index, process.incarnation));
+        self.schedule(self.now_ms % 7, SimEvent::Tick { process: index, incarnation });
+        let process = &mut self.processes[index];
+        if let Some(topology) = &mut process.topology {
+            let mut renewed = Topology::decode(topology).unwrap();
+            renewed.renew(&member).unwrap();
+            *topology = renewed.encode();
+            process.role = Role::Member;
+            return;
+        }
+        let options = BootstrapOptions {
+            member,
+            cluster_name: "world".into(),
+            replication_factor: 3,
+            seeds: process.seeds.iter().map(|&seed| address(seed)).collect(),
+            settle_ms,
+            random: random | u128::from(process.incarnation),
+            has_data: false,
+        };
+        let promise = process.promise.as_ref().map(|bytes| Promise::decode(bytes).unwrap());
+        let mut effects = Vec::new();
+        let mut bootstrap = Bootstrap::start(options, promise, now, &mut effects);
+        bootstrap.is_competing_proposer = has_competing_proposers && now.0 % 3 != 0;
+        process.role = Role::Fresh(Box::new(bootstrap));
+        self.perform(index, effects);
+    }
+
+    fn crash(&mut self, index: usize) {
+        if !self.has_faults() {
+            return;
+        }
+        self.processes[index].role = Role::Down;
+        for other in 0..self.processes.len() {
+            self.unlink(other, index);
+        }
+        self.processes[index].links.clear();
+        self.processes[index].resolved.clear();
+        let pause = self.rng.u64(..self.pause_ms);
+        self.schedule(pause, SimEvent::Start { process: index });
+    }
+
+    fn unlink(&mut self, from: usize, to: usize) {
+        self.processes[from].links.remove(&to);
+        if self.processes[from].resolved.remove(&to) {
+            let lost: Vec<usize> = self.seeds_at(from, to);
+            for seed in lost {
+                self.feed(from, BootstrapEvent::SeedLost { seed });
+            }
+        }
+    }
+
+    fn seeds_at(&self, from: usize, to: usize) -> Vec<usize> {
+        let seeds = self.processes[from].seeds.iter().enumerate();
+        seeds.filter(|&(_, &target)| target == to).map(|(seed, _)| seed).collect()
+    }
+
+    fn dial_seeds(&mut self, from: usize) {
+        let (incarnation, seeds) = (self.processes[from].incarnation, self.processes[from].seeds.clone());
+        for to in seeds {
+            if !self.processes[from].resolved.contains(&to) {
+                let delay = self.delay();
+                self.schedule(delay, SimEvent::Linked { from, incarnation, to, is_seed: true });
+            }
+        }
+    }
+
+    fn linked(&mut self, from: usize, to: usize, is_seed: bool) {
+        if from != to {
+            self.processes[to].links.insert(from);
+        }
+        self.processes[from].links.insert(to);
+        if !is_seed {
+            return;
+        }
+        self.processes[from].resolved.insert(to);
+        for seed in self.seeds_at(from, to) {
+            let node = self.processes[to].id;
+            let is_self = from == to;
+            self.feed(
+                from,
+                if is_self {
+                    BootstrapEvent::SeedIsSelf { seed }
+                } else {
+                    BootstrapEvent::SeedResolved { seed, node }
+                },
+            );
+        }
+    }
+
+    fn arrive(&mut self, from: usize, to: usize, bytes: &[u8]) {
+        let message = BootstrapMessage::decode(bytes).expect("an encoded message decodes");
+        let from = self.processes[from].id;
+        if !matches!(self.processes[to].role, Role::Member) {
+            return self.feed(to, BootstrapEvent::Message { from, message });
+        }
+        let mut topology = Topology::decode(self.processes[to].topology.as_ref().unwrap()).unwrap();
+        let (changed, response) = handle_fresh_node(&mut topology, from, &message);
+        if changed.any() {
+            self.processes[to].topology = Some(topology.encode());
+        }
+        if let Some(message) = response {
+            self.perform(to, vec![BootstrapEffect::Send { to: from, message }]);
+        }
+    }
+
+    fn feed(&mut self, index: usize, event: BootstrapEvent) {
+        let now = self.now();
+        let mut effects = Vec::new();
+        if let Role::Fresh(bootstrap) = &mut self.processes[index].role {
+            bootstrap.step(now, event, &mut effects);
+        }
+        self.perform(index, effects);
+    }
+
+    /// Performs effects in order; a process may crash before any of them.
+    fn perform(&mut self, index: usize, effects: Vec<BootstrapEffect>) {
+        for effect in effects {
+            let is_crash_point = !matches!(effect, BootstrapEffect::Dial { .. });
+            if is_crash_point && self.has_faults() && self.rng.u64(..1_000) < self.crash_percent {
+                return self.crash(index);
+            }
+            match effect {
+                BootstrapEffect::SavePromise(promise) => {
+                    self.processes[index].promise = Some(promise.encode());
+                }
+                BootstrapEffect::Join { topology, .. } => {
+                    assert!(topology.members.contains_key(&self.processes[index].id));
+                    self.processes[index].topology = Some(topology.encode());
+                    self.processes[index].role = Role::Member;
+                    self.assert_one_cluster();
+                }
+                BootstrapEffect::Send { to, message } => self.send(index, to, &message),
+                BootstrapEffect::Dial { node, addr } => {
+                    let to = usize::from(addr.port);
+                    assert_eq!(self.processes[to].id, node);
+                    if !self.processes[index].links.contains(&to) {
+                        let (delay, incarnation) = (self.delay(), self.processes[index].incarnation);
+                        self.schedule(
+                            delay,
+                            SimEvent::Linked { from: index, incarnation, to, is_seed: false },
+                        );
+                    }
+                }
+                BootstrapEffect::Rejected(error) => {
+                    panic!("{:?} was rejected: {error}", self.processes[index].id)
+                }
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, to: NodeId, message: &BootstrapMessage) {
+        let Some(to) = self.index_of(to) else { panic!("a message to an unknown node") };
+        assert_ne!(from, to, "a node must not send to itself");
+        let is_cut = !self.processes[from].links.contains(&to);
+        if is_cut || (self.has_faults() && self.rng.u64(..100) < self.drop_percent) {
+            return;
+        }
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        for _ in 0..=u64::from(self.rng.u64(..100) < 5) {
+            let delay = self.delay();
+            self.schedule(delay, SimEvent::Arrive { from, to, bytes: bytes.clone() });
+        }
+    }
+
+    fn topologies(&self) -> BTreeMap<usize, Topology> {
+        let stored = self.processes.iter().enumerate();
+        stored
+            .filter_map(|(index, process)| process.topology.as_ref().map(|bytes| (index, bytes)))
+            .map(|(index, bytes)| (index, Topology::decode(bytes).unwrap()))
+            .collect()
+    }
+
+    fn assert_one_cluster(&self) {
+        let clusters: BTreeSet<u128> =
+            self.topologies().values().map(|topology| topology.cluster_id).collect();
+        assert!(clusters.len() <= 1, "two clusters: {clusters:x?}");
+    }
+
+    fn assert_all_joined(&self) {
+        self.assert_one_cluster();
+        let topologies = self.topologies();
+        for (index, process) in self.processes.iter().enumerate() {
+            let wait_reason = self.wait_reason(index);
+            let has_joined = topologies.get(&index).is_some_and(|own| own.members.contains_key(&process.id));
+            assert!(has_joined, "process {index} has not joined a cluster: {wait_reason}");
+        }
+    }
+}
+
+pub(super) fn address(index: usize) -> Endpoint {
+    Endpoint::new("sim", u16::try_from(index).unwrap())
+}
+
+pub(super) fn member(id: NodeId, index: usize, incarnation: u64) -> Member {
+    Member {
+        id,
+        incarnation,
+        revision: 0,
+        disk_id: 0,
+        client_addr: address(index),
+        tls_port: 0,
+        peer_addr: address(index),
+        rack: None,
+        vnodes: VNODES_DEFAULT,
+        build: String::new(),
+    }
+}
+
+/// A random seed list that includes `root`.
+fn list_with(rng: &mut Rng, count: usize, root: usize) -> Vec<usize> {
+    let mut list: Vec<usize> = (0..rng.u64(..3)).map(|_| rng.usize(..count)).collect();
+    list.push(root);
+    list
+}
+
+/// Random seed lists that all lead to one node, which is the condition that guarantees a single cluster.
+fn seed_lists(rng: &mut Rng, count: usize) -> Vec<Vec<usize>> {
+    loop {
+        let density = 1 + rng.u64(..3);
+        let mut lists: Vec<Vec<usize>> = (0..count)
+            .map(|_| (0..rng.u64(..density + 1)).map(|_| rng.usize(..count)).collect::<Vec<usize>>())
+            .collect();
+        if rng.u64(..100) < 25 {
+            let common: Vec<usize> = (0..count).filter(|_| rng.u64(..100) < 50).collect();
+            lists = vec![common; count];
+        }
+        if (0..count).any(|root| (0..count).all(|node| leads_to(&lists, node, root))) {
+            return lists;
+        }
+    }
+}
+
+fn leads_to(lists: &[Vec<usize>], node: usize, root: usize) -> bool {
+    let (mut seen, mut to_visit) = (BTreeSet::from([node]), vec![node]);
+    while let Some(node) = to_visit.pop() {
+        to_visit.extend(lists[node].iter().copied().filter(|&next| seen.insert(next)));
+    }
+    seen.contains(&root)
+}
+
+#[test]
+fn fresh_nodes_form_one_cluster_despite_faults() {
+    let worlds =
+        std::env::var("GYRE_BOOTSTRAP_WORLDS").ok().and_then(|text| text.parse().ok()).unwrap_or(WORLDS);
+    let first = std::env::var("GYRE_BOOTSTRAP_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    for seed in first..first + worlds {
+        let outcome = std::panic::catch_unwind(|| World::new(seed).run());
+        if let Err(panic) = outcome {
+            eprintln!("bootstrap failed with GYRE_BOOTSTRAP_SEED={seed}");
+            std::panic::resume_unwind(panic);
+        }
+    }
+}

@@ -1,0 +1,429 @@
+//! Unit tests of individual bootstrap properties. The simulation tests them together, under faults.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::attempt::{ATTEMPT_TIMEOUT_MS, OPTIONAL_TIMEOUT_MS};
+use super::simulation::{SETTLE_MS, World, address, member};
+use super::*;
+
+const ACTIVE: Option<MemberState> = Some(MemberState::Active);
+const JOINING: Option<MemberState> = Some(MemberState::Joining);
+
+fn at(ms: u64) -> MonoMicros {
+    MonoMicros(0).plus_millis(ms)
+}
+
+fn options(id: u64, incarnation: u64, seeds: &[usize]) -> BootstrapOptions {
+    BootstrapOptions {
+        member: member(NodeId(id), usize::try_from(id).unwrap(), incarnation),
+        cluster_name: "test".into(),
+        replication_factor: 3,
+        seeds: seeds.iter().map(|&seed| address(seed)).collect(),
+        settle_ms: SETTLE_MS,
+        random: 5,
+        has_data: false,
+    }
+}
+
+fn start(options: BootstrapOptions, promise: Option<Promise>) -> (Bootstrap, Vec<BootstrapEffect>) {
+    let mut effects = Vec::new();
+    (Bootstrap::start(options, promise, at(0), &mut effects), effects)
+}
+
+fn step(bootstrap: &mut Bootstrap, ms: u64, event: BootstrapEvent) -> Vec<BootstrapEffect> {
+    let mut effects = Vec::new();
+    bootstrap.step(at(ms), event, &mut effects);
+    effects
+}
+
+fn message(from: u64, message: BootstrapMessage) -> BootstrapEvent {
+    BootstrapEvent::Message { from: NodeId(from), message }
+}
+
+fn ballot(proposer: u64, incarnation: u64, attempt: u64) -> BootstrapBallot {
+    let cluster_id = u128::from(proposer << 32 | incarnation << 16 | attempt);
+    BootstrapBallot { proposer: NodeId(proposer), incarnation, attempt, cluster_id }
+}
+
+fn propose(ballot: BootstrapBallot) -> BootstrapEvent {
+    let message = BootstrapMessage::Propose { ballot, addr: address(9), replication_factor: 3 };
+    BootstrapEvent::Message { from: ballot.proposer, message }
+}
+
+fn status(id: u64, incarnation: u64, seq: u64, ended: u64, seeds: &[(usize, u64)]) -> BootstrapMessage {
+    let view = |&(seed, node): &(usize, u64)| SeedView { addr: address(seed), node: NodeId::new(node) };
+    BootstrapMessage::Status(Box::new(BootstrapStatus {
+        member: member(NodeId(id), usize::try_from(id).unwrap(), incarnation),
+        seq,
+        replication_factor: 3,
+        aborted_attempts: ended,
+        seeds: seeds.iter().map(view).collect(),
+        reachable: vec![(NodeId(3), address(3))],
+    }))
+}
+
+/// The messages sent by `effects`, excluding statuses.
+fn sent_messages(effects: &[BootstrapEffect]) -> Vec<&BootstrapMessage> {
+    let sent = effects.iter().filter_map(|effect| match effect {
+        BootstrapEffect::Send { message, .. } => Some(message),
+        _ => None,
+    });
+    sent.filter(|message| !matches!(message, BootstrapMessage::Status(_))).collect()
+}
+
+#[test]
+fn a_node_without_seeds_forms_a_single_node_cluster_immediately() {
+    let (bootstrap, effects) = start(options(1, 1, &[]), None);
+    let [BootstrapEffect::Join { topology, .. }] = &effects[..] else { panic!("{effects:?}") };
+    assert!(bootstrap.is_done() && topology.cluster_id != 0);
+    assert_eq!(topology.plan.rings().routing.members(), [NodeId(1)]);
+}
+
+#[test]
+fn a_node_whose_only_seed_is_itself_forms_after_settling() {
+    let mut world = World::fault_free(&[(&[0], 0)]);
+    assert_eq!(world.states_at(SETTLE_MS / 2), [None]);
+    assert_eq!(world.states_at(SETTLE_MS + 500), [ACTIVE]);
+}
+
+#[test]
+fn nodes_started_together_form_one_cluster_soon() {
+    let lists: [&[&[usize]]; 5] = [
+        &[&[0, 1, 2], &[0, 1, 2], &[0, 1, 2]],
+        &[&[0], &[0], &[0]],
+        &[&[1, 2], &[0, 2], &[0, 1]],
+        &[&[1], &[2], &[0]],
+        &[&[0, 1], &[1, 2], &[2, 0, 3], &[1]],
+    ];
+    for seeds in lists {
+        let processes: Vec<(&[usize], u64)> = seeds.iter().map(|&seeds| (seeds, 0)).collect();
+        let mut world = World::fault_free(&processes);
+        let states = world.states_at(SETTLE_MS + 1_500);
+        assert!(states.iter().all(|&state| state == ACTIVE), "{seeds:?}: {states:?}");
+    }
+}
+
+#[test]
+fn fifty_nodes_form_one_cluster() {
+    let processes: Vec<(&[usize], u64)> = (0..50).map(|i| (&[0, 1, 2][..], i * 20)).collect();
+    let states = World::fault_free(&processes).states_at(10_000);
+    assert!(states.iter().all(|&state| state == ACTIVE), "{states:?}");
+}
+
+#[test]
+fn a_node_that_comes_later_is_admitted_as_joining() {
+    let mut world = World::fault_free(&[(&[0, 1], 0), (&[0, 1], 0), (&[1], 9_000), (&[2], 15_000)]);
+    assert_eq!(world.states_at(8_000), [ACTIVE, ACTIVE, None, None]);
+    assert_eq!(world.states_at(20_000), [ACTIVE, ACTIVE, JOINING, JOINING]);
+}
+
+#[test]
+fn no_cluster_forms_while_a_seed_is_unreachable() {
+    let mut world = World::fault_free(&[(&[0, 1, 2], 0), (&[0, 1, 2], 0), (&[0, 1, 2], 3_600_000)]);
+    assert_eq!(world.states_at(3_600_000), [None, None, None]);
+    assert!(world.wait_reason(0).to_string().contains("seed sim:2"), "{}", world.wait_reason(0));
+    assert_eq!(world.states_at(3_605_000), [ACTIVE, ACTIVE, ACTIVE]);
+    // The same holds if the unreachable node is only a seed of a seed.
+    let mut world = World::fault_free(&[(&[1], 0), (&[2], 0), (&[0], 100_000)]);
+    assert_eq!(world.states_at(99_000), [None, None, None]);
+}
+
+#[test]
+fn a_seed_does_not_wait_for_nodes_whose_own_seeds_are_missing() {
+    let mut world = World::fault_free(&[(&[0], 0), (&[0, 2], 0), (&[0], 50_000)]);
+    assert_eq!(world.states_at(5_000), [ACTIVE, ACTIVE, None]);
+}
+
+#[test]
+fn a_promise_binds_until_the_proposer_aborts_the_attempt() {
+    let (mut bootstrap, _) = start(options(5, 1, &[1]), None);
+    let first = ballot(2, 1, 1);
+    let effects = step(&mut bootstrap, 1, propose(first));
+    let saved = Promise { ballot: first, addr: address(9) };
+    assert_eq!(effects[0], BootstrapEffect::SavePromise(saved), "the promise is persisted before it is sent");
+    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Accept { ballot: first }]);
+    let again = step(&mut bootstrap, 2, propose(first));
+    assert!(
+        sent_messages(&again) == [&BootstrapMessage::Accept { ballot: first }]
+            && !again.contains(&effects[0])
+    );
+
+    let other = ballot(1, 1, 1);
+    let busy = BootstrapMessage::Busy { ballot: other, holder: NodeId(2) };
+    assert_eq!(sent_messages(&step(&mut bootstrap, 3_600_000, propose(other))), [&busy]);
+    let still_running = message(2, status(2, 1, 8, 0, &[]));
+    step(&mut bootstrap, 3_600_001, still_running);
+    assert_eq!(sent_messages(&step(&mut bootstrap, 3_600_002, propose(other))), [&busy]);
+    step(&mut bootstrap, 3_600_003, message(2, status(2, 1, 9, 1, &[])));
+    let released = step(&mut bootstrap, 3_600_004, propose(other));
+    assert_eq!(sent_messages(&released), [&BootstrapMessage::Accept { ballot: other }]);
+    assert!(step(&mut bootstrap, 3_600_005, propose(first)).is_empty(), "an ended attempt gets no promise");
+}
+
+#[test]
+fn a_promise_survives_a_restart_and_ends_when_the_proposer_restarts() {
+    let promise = Promise { ballot: ballot(2, 4, 1), addr: address(2) };
+    let saved = Some(Promise::decode(&promise.encode()).unwrap());
+    let (mut bootstrap, effects) = start(options(5, 2, &[]), saved);
+    assert!(effects.is_empty(), "the promise also forbids a single-node cluster");
+    let dial = BootstrapEffect::Dial { node: NodeId(2), addr: address(2) };
+    assert!(step(&mut bootstrap, 100, BootstrapEvent::Tick).contains(&dial));
+    assert_eq!(bootstrap.wait_reason(at(100)), WaitReason::Promise(Box::new(promise)));
+    step(&mut bootstrap, 200, message(2, status(2, 5, 1, 0, &[])));
+    assert!(!matches!(bootstrap.wait_reason(at(200)), WaitReason::Promise(_)));
+}
+
+#[test]
+fn a_proposer_yields_to_a_lower_id_and_never_to_a_higher() {
+    let proposing = || {
+        let (mut bootstrap, _) = start(options(5, 1, &[6]), None);
+        step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
+        let mut effects = Vec::new();
+        for ms in (0..=SETTLE_MS).step_by(100) {
+            effects = step(&mut bootstrap, ms, message(6, status(6, 1, ms + 1, 0, &[(5, 5)])));
+        }
+        let [BootstrapMessage::Propose { ballot, .. }] = sent_messages(&effects)[..] else {
+            panic!("{effects:?}")
+        };
+        let ballot = *ballot;
+        (bootstrap, ballot)
+    };
+    let (mut bootstrap, own) = proposing();
+    let higher = ballot(8, 1, 1);
+    let effects = step(&mut bootstrap, 600, propose(higher));
+    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Busy { ballot: higher, holder: NodeId(5) }]);
+    let effects = step(&mut bootstrap, 601, message(6, BootstrapMessage::Accept { ballot: own }));
+    assert!(matches!(&effects[0], BootstrapEffect::Join { topology, .. } if topology.members.len() == 2));
+
+    let (mut bootstrap, own) = proposing();
+    let lower = ballot(2, 1, 1);
+    let effects = step(&mut bootstrap, 600, propose(lower));
+    assert_eq!(sent_messages(&effects), [&BootstrapMessage::Accept { ballot: lower }]);
+    let effects = step(&mut bootstrap, 700, message(6, BootstrapMessage::Accept { ballot: own }));
+    assert!(!bootstrap.is_done() && sent_messages(&effects).is_empty(), "its own attempt has ended");
+}
+
+/// Node 5 at the moment it proposes. Its seeds 6 and 7 list all three nodes, and node 8 is outside the core.
+fn proposer_of_three() -> (Bootstrap, BootstrapBallot, u64) {
+    let (mut bootstrap, _) = start(options(5, 1, &[6, 7]), None);
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(6) });
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
+    for ms in (0..=10 * SETTLE_MS).step_by(100) {
+        let effects = keep_alive(&mut bootstrap, ms);
+        if let Some(BootstrapMessage::Propose { ballot, .. }) = sent_messages(&effects).first() {
+            assert_eq!(sent_messages(&effects).len(), 3, "the node outside the core is invited too");
+            return (bootstrap, *ballot, ms);
+        }
+    }
+    panic!("nothing proposed: {}", bootstrap.wait_reason(at(10 * SETTLE_MS)));
+}
+
+fn keep_alive(bootstrap: &mut Bootstrap, ms: u64) -> Vec<BootstrapEffect> {
+    let others: [(u64, &[(usize, u64)]); 3] = [(6, &[(5, 5), (7, 7)]), (7, &[(5, 5)]), (8, &[(6, 6)])];
+    let statuses = others.map(|(id, seeds)| message(id, status(id, 1, ms + 1, 0, seeds)));
+    statuses.into_iter().flat_map(|status| step(bootstrap, ms, status)).collect()
+}
+
+#[test]
+fn a_proposer_needs_a_promise_from_every_core_node() {
+    let (mut bootstrap, ballot, since) = proposer_of_three();
+    for id in [6, 8] {
+        step(&mut bootstrap, since, message(id, BootstrapMessage::Accept { ballot }));
+    }
+    step(
+        &mut bootstrap,
+        since,
+        message(7, BootstrapMessage::Accept { ballot: BootstrapBallot { attempt: 9, ..ballot } }),
+    );
+    let mut ended = 0;
+    for ms in (since..since + ATTEMPT_TIMEOUT_MS + 300).step_by(100) {
+        for effect in keep_alive(&mut bootstrap, ms) {
+            if let BootstrapEffect::Send { message: BootstrapMessage::Status(status), .. } = effect {
+                ended = status.aborted_attempts;
+            }
+        }
+        assert!(!bootstrap.is_done());
+    }
+    assert_eq!(ended, ballot.attempt, "its status reports that the attempt has ended");
+    step(&mut bootstrap, since + ATTEMPT_TIMEOUT_MS + 400, message(7, BootstrapMessage::Accept { ballot }));
+    assert!(!bootstrap.is_done(), "a late promise does not create a cluster");
+}
+
+#[test]
+fn an_unresponsive_node_outside_the_core_is_left_out() {
+    let (mut bootstrap, ballot, since) = proposer_of_three();
+    for id in [6, 7] {
+        step(&mut bootstrap, since, message(id, BootstrapMessage::Accept { ballot }));
+    }
+    assert!(!bootstrap.is_done(), "the proposer waits for the node outside the core");
+    keep_alive(&mut bootstrap, since + OPTIONAL_TIMEOUT_MS - 1);
+    let effects = step(&mut bootstrap, since + OPTIONAL_TIMEOUT_MS, BootstrapEvent::Tick);
+    let BootstrapEffect::Join { topology, .. } = &effects[0] else { panic!("{effects:?}") };
+    assert_eq!(topology.plan.rings().routing.members(), [5, 6, 7].map(NodeId));
+    assert_eq!(sent_messages(&effects).len(), 2, "the nodes that promised receive the topology");
+}
+
+#[test]
+fn a_lost_seed_blocks_the_commit_until_it_reconnects() {
+    let (mut bootstrap, ballot, since) = proposer_of_three();
+    step(&mut bootstrap, since, message(6, BootstrapMessage::Accept { ballot }));
+    step(&mut bootstrap, since, BootstrapEvent::SeedLost { seed: 1 });
+    for id in [7, 8] {
+        step(&mut bootstrap, since, message(id, BootstrapMessage::Accept { ballot }));
+    }
+    assert!(!bootstrap.is_done());
+    step(&mut bootstrap, since + 1, BootstrapEvent::SeedResolved { seed: 1, node: NodeId(7) });
+    assert!(bootstrap.is_done());
+}
+
+#[test]
+fn a_node_that_lost_its_disk_rejoins_with_a_higher_incarnation() {
+    // The node started seven times and then lost its disk, so its incarnation restarts at one.
+    let mut topology = Topology::bootstrap(9, "test", 3, [member(NodeId(1), 0, 7), member(NodeId(2), 0, 1)]);
+    let topology_message =
+        |topology: &Topology| message(2, BootstrapMessage::Topology(Box::new(topology.clone())));
+    let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
+    let formed = message(2, BootstrapMessage::Formed { cluster_id: 9 });
+    let effects = step(&mut bootstrap, 1, formed);
+    let [request @ BootstrapMessage::Admit { .. }] = sent_messages(&effects)[..] else {
+        panic!("{effects:?}")
+    };
+    let (changed, response) = handle_fresh_node(&mut topology, NodeId(1), request);
+    assert!(!changed.any(), "an already used incarnation is not readmitted");
+    assert_eq!(response, Some(BootstrapMessage::Topology(Box::new(topology.clone()))));
+
+    let effects = step(&mut bootstrap, 2, topology_message(&topology));
+    let request = sent_messages(&effects)[0].clone();
+    assert!(!bootstrap.is_done());
+    let stale = topology.clone();
+    let (changed, _) = handle_fresh_node(&mut topology, NodeId(1), &request);
+    assert!(changed.members && !changed.plan, "the plan does not change");
+    assert!(!handle_fresh_node(&mut topology, NodeId(1), &request).0.any(), "admission is idempotent");
+    // A member with a stale topology receives the same request.
+    assert_eq!(sent_messages(&step(&mut bootstrap, 3, topology_message(&stale))), [&request]);
+    let effects = step(&mut bootstrap, 4, topology_message(&topology));
+    let [BootstrapEffect::Join { topology, incarnation: 8, has_lost_disk: true }] = &effects[..] else {
+        panic!("{effects:?}")
+    };
+    let entry = &topology.members[&NodeId(1)];
+    assert_eq!((topology.state(NodeId(1)), entry.incarnation, entry.disk_id), (ACTIVE, 8, 8));
+}
+
+#[test]
+fn rejoining_fails_if_another_process_has_claimed_the_id() {
+    let with_incarnation = |incarnation| {
+        let topology = Topology::bootstrap(9, "test", 3, [member(NodeId(1), 0, incarnation)]);
+        message(2, BootstrapMessage::Topology(Box::new(topology)))
+    };
+    let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
+    step(&mut bootstrap, 1, with_incarnation(7));
+    let effects = step(&mut bootstrap, 2, with_incarnation(9));
+    assert_eq!(effects[0], BootstrapEffect::Rejected(AdmissionError::IdInUse { id: NodeId(1) }));
+}
+
+#[test]
+fn a_node_with_data_may_bootstrap_but_not_join_an_existing_cluster() {
+    let with_data = || BootstrapOptions { has_data: true, ..options(1, 1, &[2]) };
+    let rejection = [BootstrapEffect::Rejected(AdmissionError::HasData { cluster: 9 })];
+    let (mut bootstrap, _) = start(with_data(), None);
+    let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::Formed { cluster_id: 9 }));
+    assert!(effects.starts_with(&rejection) && !bootstrap.is_done(), "{effects:?}");
+    let topology = Topology::bootstrap(9, "test", 3, [1, 2].map(|id| member(NodeId(id), 0, 1)));
+    let topology_message = message(2, BootstrapMessage::Topology(Box::new(topology)));
+    let (mut bootstrap, _) = start(with_data(), None);
+    let effects = step(&mut bootstrap, 1, topology_message.clone());
+    assert!(effects.starts_with(&rejection), "{effects:?}");
+
+    let promise = Promise { ballot: BootstrapBallot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
+    let (mut bootstrap, _) = start(with_data(), Some(promise));
+    step(&mut bootstrap, 1, topology_message);
+    assert!(bootstrap.is_done(), "it took part in this cluster's bootstrap");
+}
+
+#[test]
+fn a_node_that_promised_this_cluster_joins_without_disk_loss() {
+    let topology = Topology::bootstrap(9, "test", 3, [1, 2].map(|id| member(NodeId(id), 0, 1)));
+    let promise = Promise { ballot: BootstrapBallot { cluster_id: 9, ..ballot(2, 1, 1) }, addr: address(2) };
+    let (mut bootstrap, _) = start(options(1, 2, &[2]), Some(promise));
+    let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::Topology(Box::new(topology))));
+    assert!(matches!(&effects[..], [BootstrapEffect::Join { has_lost_disk: false, .. }]));
+}
+
+#[test]
+fn a_wrong_cluster_name_or_node_id_is_rejected() {
+    let rejection = |topology: Topology| {
+        let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
+        let effects = step(&mut bootstrap, 1, message(2, BootstrapMessage::Topology(Box::new(topology))));
+        let BootstrapEffect::Rejected(error) = &effects[0] else { panic!("{effects:?}") };
+        error.to_string()
+    };
+    let text = rejection(Topology::bootstrap(9, "prod", 3, []));
+    assert!(text.contains("prod") && text.contains("test"), "{text}");
+    let mut topology = Topology::bootstrap(9, "test", 3, [member(NodeId(2), 2, 1)]);
+    let admit = BootstrapMessage::Admit { member: Box::new(member(NodeId(1), 1, 1)) };
+    let (changed, response) = handle_fresh_node(&mut topology, NodeId(7), &admit);
+    assert!(!changed.any() && response.is_none(), "a node cannot request admission for another node");
+}
+
+#[test]
+fn mismatched_replication_factors_block_bootstrap_and_are_reported() {
+    let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(2) });
+    let BootstrapMessage::Status(mut theirs) = status(2, 1, 1, 0, &[(1, 1)]) else { unreachable!() };
+    theirs.replication_factor = 5;
+    step(&mut bootstrap, 0, message(2, BootstrapMessage::Status(theirs)));
+    let waiting = WaitReason::ReplicationFactor { node: NodeId(2), ours: 3, theirs: 5 };
+    assert_eq!(bootstrap.wait_reason(at(0)), waiting);
+}
+
+#[test]
+fn a_superseded_status_is_ignored() {
+    let (mut bootstrap, _) = start(options(1, 1, &[2]), None);
+    step(&mut bootstrap, 0, BootstrapEvent::SeedResolved { seed: 0, node: NodeId(2) });
+    step(&mut bootstrap, 0, message(2, status(2, 1, 9, 0, &[(1, 1)])));
+    step(&mut bootstrap, 1, message(2, status(2, 1, 8, 0, &[(4, 0)])));
+    assert_eq!(bootstrap.wait_reason(at(1)), WaitReason::Settling { nodes: 2 });
+}
+
+#[test]
+fn every_message_round_trips() {
+    let member = Box::new(member(NodeId(4), 4, 2));
+    let ballot = ballot(7, 8, 9);
+    let messages = [
+        status(1, 2, 3, 4, &[(5, 6), (7, 0)]),
+        BootstrapMessage::Propose { ballot, addr: address(1), replication_factor: 3 },
+        BootstrapMessage::Accept { ballot },
+        BootstrapMessage::Busy { ballot, holder: NodeId(3) },
+        BootstrapMessage::Formed { cluster_id: 1 << 99 },
+        BootstrapMessage::Admit { member: member.clone() },
+        BootstrapMessage::Topology(Box::new(Topology::bootstrap(3, "name", 3, [*member]))),
+        BootstrapMessage::Rejected(AdmissionError::IdInUse { id: NodeId(3) }),
+        BootstrapMessage::Rejected(AdmissionError::ClusterName { cluster: "a".into(), node: "b".into() }),
+        BootstrapMessage::Rejected(AdmissionError::Full),
+        BootstrapMessage::Rejected(AdmissionError::HasData { cluster: 1 << 98 }),
+    ];
+    for message in messages {
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        assert_eq!(BootstrapMessage::decode(&bytes), Ok(message));
+        for cut in 0..bytes.len() {
+            assert!(BootstrapMessage::decode(&bytes[..cut]).is_err());
+        }
+        bytes.push(0);
+        assert!(BootstrapMessage::decode(&bytes).is_err());
+    }
+}
+
+proptest! {
+    #[test]
+    fn random_bytes_are_rejected_or_decode_canonically(kind in 0u8..10, noise in vec(prop_oneof![Just(0u8), Just(1), any::<u8>()], 0..120)) {
+        let bytes = [&[kind][..], &noise].concat();
+        if let Ok(message) = BootstrapMessage::decode(&bytes) {
+            let mut again = Vec::new();
+            message.encode(&mut again);
+            prop_assert_eq!(again, bytes);
+        }
+        prop_assert!(Promise::decode(&noise).is_err() || noise.len() > 40);
+    }
+}

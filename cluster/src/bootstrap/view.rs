@@ -1,0 +1,151 @@
+//! A fresh node's view of its peers: their latest statuses, and the core that must agree before a cluster
+//! forms.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::message::{BOOTSTRAP_NODES_MAX, BootstrapBallot, BootstrapStatus, SeedView};
+use super::{ALIVE_MS, WaitReason};
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+
+/// Time without a status after which a node is dropped from the view, in milliseconds.
+const FORGET_MS: u64 = 60_000;
+
+/// The latest status received directly from each fresh node. Secondhand information is never used for
+/// decisions.
+#[derive(Debug, Default)]
+pub(super) struct View {
+    received: BTreeMap<NodeId, ReceivedStatus>,
+}
+
+#[derive(Debug)]
+struct ReceivedStatus {
+    status: BootstrapStatus,
+    at: MonoMicros,
+}
+
+impl View {
+    /// Records a status received at `now`. Returns whether it reveals a new node, incarnation or seed, which
+    /// should be propagated immediately.
+    pub(super) fn record(&mut self, now: MonoMicros, status: BootstrapStatus) -> bool {
+        let is_full = self.received.len() >= BOOTSTRAP_NODES_MAX;
+        match self.received.entry(status.member.id) {
+            Entry::Vacant(vacant) if !is_full => {
+                vacant.insert(ReceivedStatus { status, at: now });
+                true
+            }
+            Entry::Vacant(_) => false,
+            Entry::Occupied(mut known) => {
+                let order = |status: &BootstrapStatus| (status.member.incarnation, status.seq);
+                let last = known.get();
+                if order(&status) <= order(&last.status) {
+                    return false;
+                }
+                let is_changed = status.member.incarnation != last.status.member.incarnation
+                    || status.seeds != last.status.seeds
+                    || !is_alive(now, last);
+                known.insert(ReceivedStatus { status, at: now });
+                is_changed
+            }
+        }
+    }
+
+    /// Drops the nodes that have been silent for [`FORGET_MS`].
+    pub(super) fn drop_stale(&mut self, now: MonoMicros) {
+        self.received.retain(|_, received| now.micros_since(received.at) < FORGET_MS * 1_000);
+    }
+
+    /// The node's latest status, however old.
+    pub(super) fn latest(&self, node: NodeId) -> Option<&BootstrapStatus> {
+        self.received.get(&node).map(|received| &received.status)
+    }
+
+    /// The node's latest status, if it is recent.
+    pub(super) fn alive(&self, now: MonoMicros, node: NodeId) -> Option<&BootstrapStatus> {
+        self.received.get(&node).filter(|received| is_alive(now, received)).map(|received| &received.status)
+    }
+
+    /// The latest statuses of all nodes that count as reachable.
+    pub(super) fn all_alive(&self, now: MonoMicros) -> impl Iterator<Item = &BootstrapStatus> {
+        self.received
+            .values()
+            .filter(move |received| is_alive(now, received))
+            .map(|received| &received.status)
+    }
+
+    /// All nodes in the view.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.received.keys().copied()
+    }
+
+    /// Whether the proposer's own status shows that the attempt has aborted: it ended the attempt, or
+    /// restarted without forming a cluster.
+    pub(super) fn has_aborted(&self, ballot: &BootstrapBallot) -> bool {
+        self.latest(ballot.proposer).is_some_and(|status| {
+            let incarnation = status.member.incarnation;
+            incarnation > ballot.incarnation
+                || (incarnation == ballot.incarnation && status.aborted_attempts >= ballot.attempt)
+        })
+    }
+
+    /// The core of `me`: itself and its transitive seeds.
+    ///
+    /// Returns `None` if `me` is not a transitive seed of every core node. Those nodes can form a cluster
+    /// without `me`, so one of them must propose.
+    ///
+    /// # Errors
+    /// The reason that the core is incomplete: an unreachable seed, an unresponsive node, or a node with a
+    /// different replication factor.
+    pub(super) fn core(
+        &self,
+        now: MonoMicros,
+        me: NodeId,
+        own_seeds: &[SeedView],
+        replication_factor: u8,
+    ) -> Result<Option<BTreeSet<NodeId>>, WaitReason> {
+        let mut core = BTreeSet::from([me]);
+        let mut listed_by: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+        let mut to_visit = vec![me];
+        while let Some(node) = to_visit.pop() {
+            let seeds = if node == me {
+                own_seeds
+            } else {
+                let status = self.alive(now, node).ok_or(WaitReason::Unresponsive { node })?;
+                if status.replication_factor != replication_factor {
+                    let (ours, theirs) = (replication_factor, status.replication_factor);
+                    return Err(WaitReason::ReplicationFactor { node, ours, theirs });
+                }
+                &status.seeds
+            };
+            for seed in seeds {
+                let unreachable = || WaitReason::Seed { addr: seed.addr.clone(), listed_by: node };
+                let next = seed.node.ok_or_else(unreachable)?;
+                listed_by.entry(next).or_default().push(node);
+                if core.insert(next) {
+                    to_visit.push(next);
+                }
+            }
+        }
+        let dependents = transitive_dependents(me, &listed_by);
+        Ok((dependents == core).then_some(core))
+    }
+}
+
+/// All nodes that have `me` as a transitive seed, and `me` itself.
+fn transitive_dependents(me: NodeId, listed_by: &BTreeMap<NodeId, Vec<NodeId>>) -> BTreeSet<NodeId> {
+    let mut reached = BTreeSet::from([me]);
+    let mut to_visit = vec![me];
+    while let Some(node) = to_visit.pop() {
+        for &dependent in listed_by.get(&node).map(Vec::as_slice).unwrap_or_default() {
+            if reached.insert(dependent) {
+                to_visit.push(dependent);
+            }
+        }
+    }
+    reached
+}
+
+fn is_alive(now: MonoMicros, received: &ReceivedStatus) -> bool {
+    now.micros_since(received.at) < ALIVE_MS * 1_000
+}

@@ -1,0 +1,183 @@
+//! Cluster bootstrap: drives [`Bootstrap`] until the node belongs to a cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Control, ControlContext, ControlEffect, ControlEvent, ControlOptions, NEVER, load_meta, send};
+use crate::bootstrap::{
+    self, Bootstrap, BootstrapEvent, BootstrapMessage, BootstrapOptions, Promise, WaitReason,
+};
+use crate::message::Message;
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+use crate::wire::Malformed;
+
+/// Tick interval of the bootstrap state machine.
+const TICK: Duration = Duration::from_millis(100);
+/// Interval between repeated log messages while bootstrap waits for the same reason.
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
+const META_PROMISE: &str = "forming-promise";
+
+/// A change in the state of the connection to a seed.
+#[derive(Clone, Debug)]
+pub enum SeedEvent {
+    /// The link is open; holds the seed's node id.
+    Linked(NodeId),
+    /// The link has closed.
+    Lost,
+    /// The seed is the local node.
+    IsSelf,
+    /// Connecting failed with this error.
+    Failed(String),
+}
+
+/// Bootstrap state, kept until the node belongs to a cluster.
+pub(super) struct BootstrapState {
+    core: Bootstrap,
+    /// The last connection error of each seed, by its index in the settings.
+    seed_errors: BTreeMap<usize, String>,
+    /// The last logged reason for waiting, and when it was logged.
+    last_logged: (String, MonoMicros),
+}
+
+impl Control {
+    /// Starts bootstrap on a node that belongs to no cluster. It either creates a cluster or joins one.
+    pub(super) fn start_bootstrap(
+        &mut self,
+        context: &ControlContext,
+        options: BootstrapOptions,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let promise =
+            match load_meta(&self.store, META_PROMISE, |bytes| bytes.map(Promise::decode).transpose()) {
+                Ok(promise) => promise,
+                Err(error) => {
+                    let reason = format!("cannot read the persisted bootstrap promise: {error}");
+                    return effects.push(ControlEffect::Exit(reason));
+                }
+            };
+        let (now, mut core_effects) = (context.now.mono, Vec::new());
+        let core = Bootstrap::start(options, promise, now, &mut core_effects);
+        self.bootstrap =
+            Some(BootstrapState { core, seed_errors: BTreeMap::new(), last_logged: (String::new(), now) });
+        self.apply_bootstrap_effects(core_effects, effects);
+    }
+
+    /// Ticks the bootstrap state machine.
+    pub(super) fn run_bootstrap(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        self.step_bootstrap(context, BootstrapEvent::Tick, effects);
+        let now = context.now.mono;
+        let Some(state) = self.bootstrap.as_mut().filter(|state| !state.core.is_done()) else {
+            return NEVER;
+        };
+        let wait_reason = state.wait_reason(now, &self.options);
+        if wait_reason != state.last_logged.0 || now.since(state.last_logged.1) >= LOG_REPEAT_INTERVAL {
+            state.last_logged = (wait_reason.clone(), now);
+            effects.push(ControlEffect::Log(ControlEvent::BootstrapWaiting(wait_reason)));
+        }
+        now + TICK
+    }
+
+    /// The reason that bootstrap is waiting; empty once the cluster exists.
+    pub fn bootstrap_wait_reason(&self) -> &str {
+        self.bootstrap.as_ref().map_or("", |state| &state.last_logged.0)
+    }
+
+    /// Handles a change in the connection to a seed.
+    pub(super) fn on_seed_event(
+        &mut self,
+        context: &ControlContext,
+        seed: usize,
+        seed_event: SeedEvent,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let event = match seed_event {
+            SeedEvent::Linked(node) => BootstrapEvent::SeedResolved { seed, node },
+            SeedEvent::Lost => BootstrapEvent::SeedLost { seed },
+            SeedEvent::IsSelf => BootstrapEvent::SeedIsSelf { seed },
+            SeedEvent::Failed(error) => {
+                if let Some(state) = &mut self.bootstrap {
+                    state.seed_errors.insert(seed, error);
+                }
+                return;
+            }
+        };
+        self.step_bootstrap(context, event, effects);
+    }
+
+    /// Handles a bootstrap message.
+    pub(super) fn on_bootstrap_message(
+        &mut self,
+        context: &ControlContext,
+        from: NodeId,
+        bytes: &[u8],
+        effects: &mut Vec<ControlEffect>,
+    ) -> Result<(), Malformed> {
+        let message = BootstrapMessage::decode(bytes)?;
+        self.step_bootstrap(context, BootstrapEvent::Message { from, message }, effects);
+        Ok(())
+    }
+
+    fn step_bootstrap(
+        &mut self,
+        context: &ControlContext,
+        event: BootstrapEvent,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let mut core_effects = Vec::new();
+        if let Some(state) = &mut self.bootstrap {
+            state.core.step(context.now.mono, event, &mut core_effects);
+        }
+        self.apply_bootstrap_effects(core_effects, effects);
+    }
+
+    fn apply_bootstrap_effects(
+        &mut self,
+        core_effects: Vec<bootstrap::BootstrapEffect>,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        for effect in core_effects {
+            effects.push(match effect {
+                // The promise must be persisted before the following messages are sent. This blocks, but
+                // happens only a few times in a node's lifetime.
+                bootstrap::BootstrapEffect::SavePromise(promise) => {
+                    let Err(error) = self.store.meta_put(META_PROMISE, &promise.encode()) else { continue };
+                    let reason = format!("cannot persist the bootstrap promise: {error}");
+                    return effects.push(ControlEffect::Exit(reason));
+                }
+                bootstrap::BootstrapEffect::Send { to, message } => {
+                    let mut bytes = Vec::new();
+                    message.encode(&mut bytes);
+                    send(to, &Message::Bootstrap { bytes: &bytes })
+                }
+                bootstrap::BootstrapEffect::Dial { node, addr } => ControlEffect::Dial { node, addr },
+                bootstrap::BootstrapEffect::Join { topology, incarnation, has_lost_disk } => {
+                    let topology = Box::new(topology);
+                    ControlEffect::Join { topology, rejoin_incarnation: has_lost_disk.then_some(incarnation) }
+                }
+                bootstrap::BootstrapEffect::Rejected(error) => {
+                    ControlEffect::Exit(format!("this node cannot join the cluster: {error}"))
+                }
+            });
+        }
+    }
+}
+
+impl BootstrapState {
+    /// Describes why bootstrap is waiting. For one of this node's own seeds, appends the connection error.
+    fn wait_reason(&self, now: MonoMicros, options: &ControlOptions) -> String {
+        let wait_reason = self.core.wait_reason(now);
+        let error = match &wait_reason {
+            WaitReason::Seed { addr, listed_by: named_by } if *named_by == options.node => {
+                let seed = options.seeds.iter().position(|seed| seed == addr);
+                seed.and_then(|seed| self.seed_errors.get(&seed))
+            }
+            _ => None,
+        };
+        error.map_or_else(|| wait_reason.to_string(), |error| format!("{wait_reason}: {error}"))
+    }
+}

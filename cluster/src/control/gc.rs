@@ -1,0 +1,208 @@
+//! Drives tombstone GC, the retention floor (the oldest data held for other nodes), and member expiry.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gyre_storage::Hlc;
+
+use super::timers::Task;
+use super::{
+    Control, ControlContext, ControlEffect, ControlEvent, JobResult, NEVER, StorageJob, ok_or_log, send,
+};
+use crate::gossip::TopologyFingerprint;
+use crate::message::Message;
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+use crate::tombstone_gc::member_expiry::{MemberExpiryEffect, ObservedMember};
+use crate::tombstone_gc::retention::RowHolder;
+use crate::tombstone_gc::{self, TombstoneGc, is_fully_repaired};
+use crate::wire::Malformed;
+
+/// Interval between checks of member liveness and of whether tombstone GC can run.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The retention floor is recomputed this many times per grace period, but at most once per `FLOOR_INTERVAL_MIN`.
+const FLOOR_UPDATES_PER_GRACE: u32 = 24;
+const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// Orphaned rows that no hint or mark refers to are deleted once they are older than the grace period divided
+/// by this.
+const ORPHAN_AGE_DIVISOR: u32 = 2;
+/// Minimum interval between log messages about a change in the nodes that block tombstone GC.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+impl Control {
+    /// Advances tombstone GC.
+    pub(super) fn run_gc(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let (now, grace) = (context.now.mono, context.settings.grace);
+        if !self.can_run_gc(context) {
+            return now + CHECK_INTERVAL;
+        }
+        let (retention_floors, members) = (self.retention_floors(), self.ring.members().iter().copied());
+        let unavailable: Vec<NodeId> = members.filter(|&member| !self.is_available(member)).collect();
+        let gc = self.gc.get_or_insert_with(|| {
+            let clock = self.clock.mark(context.now.wall);
+            let watermarks = |slot| self.store.gc_watermark(slot);
+            TombstoneGc::new(self.options.node, grace, Arc::clone(&self.ring), watermarks, now, clock)
+        });
+        gc.set_grace(grace);
+        gc.set_ring(Arc::clone(&self.ring));
+        gc.set_expired_members(self.expired_members.clone());
+        unavailable.into_iter().for_each(|member| gc.peer_down(member));
+        let mut core_effects = Vec::new();
+        gc.step(context.now, self.repair.verified(), &retention_floors, &mut core_effects);
+        effects.extend(core_effects.into_iter().map(|effect| match effect {
+            tombstone_gc::GcEffect::Send { to, bytes } => send(to, &Message::TombstoneGc { bytes: &bytes }),
+            tombstone_gc::GcEffect::RaiseWatermarks(raised) => {
+                ControlEffect::Job(StorageJob::RaiseWatermarks(raised))
+            }
+            tombstone_gc::GcEffect::Purge { slots, keys } => {
+                ControlEffect::Job(StorageJob::Purge { slots, keys })
+            }
+        }));
+        let (next_run, blocked_by) = (now + gc.wait(now), gc.status().blocked_by());
+        if now.since(self.gc_blockers_logged.0) >= LOG_INTERVAL && self.gc_blockers_logged.1 != blocked_by {
+            effects.push(ControlEffect::Log(ControlEvent::GcBlocked(blocked_by.clone())));
+            self.gc_blockers_logged = (now, blocked_by);
+        }
+        next_run
+    }
+
+    /// Handles a peer's tombstone GC report.
+    pub(super) fn on_gc_message(
+        &mut self,
+        context: &ControlContext,
+        from: NodeId,
+        bytes: &[u8],
+    ) -> Result<(), Malformed> {
+        let Some(gc) = &mut self.gc else { return Ok(()) };
+        self.timers.schedule_soon(Task::TombstoneGc, context.now.mono);
+        gc.receive(context.now.mono, from, bytes)
+    }
+
+    /// Handles a completed tombstone GC job.
+    pub(super) fn on_gc_job_done(
+        &mut self,
+        context: &ControlContext,
+        done: JobResult,
+        elapsed: Duration,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let now = context.now.mono;
+        match (done, &mut self.gc) {
+            (JobResult::WatermarksRaised(result), Some(gc)) => {
+                let is_stored = ok_or_log(result, "raise the GC watermarks", effects).is_some();
+                gc.raised(now, self.clock.mark(context.now.wall), is_stored);
+            }
+            (JobResult::Purged(steps), Some(gc)) => {
+                gc.purged(now, elapsed, ok_or_log(steps, "purge tombstones", effects));
+            }
+            (JobResult::RetentionFloor(retention_floor), _) => {
+                let retention_floor =
+                    ok_or_log(retention_floor, "scan the data held for other nodes", effects);
+                self.retention_floor = retention_floor.unwrap_or(self.retention_floor);
+                let interval = (context.settings.grace / FLOOR_UPDATES_PER_GRACE).max(FLOOR_INTERVAL_MIN);
+                self.timers.schedule(Task::RetentionFloor, now + interval);
+            }
+            _ => {}
+        }
+        self.timers.schedule_soon(Task::TombstoneGc, now);
+    }
+
+    /// Recomputes the retention floor. A node that started with an empty disk first has to complete
+    /// anti-entropy for all of its slots with all of their replicas: until then it may lack data, and it
+    /// publishes no floor.
+    pub(super) fn update_retention_floor(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let node = self.options.node;
+        let is_complete =
+            || is_fully_repaired(self.repair.verified(), &self.ring, &self.expired_members, node);
+        if !self.can_run_gc(context) || !is_complete() {
+            return context.now.mono + FLOOR_INTERVAL_MIN;
+        }
+        let clock = self.clock.mark(context.now.wall);
+        let orphan_age_ms = millis(context.settings.grace / ORPHAN_AGE_DIVISOR);
+        effects.push(ControlEffect::Job(StorageJob::ComputeRetentionFloor {
+            ring: Arc::clone(&self.ring),
+            holder: RowHolder { node, actor: self.options.actor.clone() },
+            clock,
+            delete_before: Hlc::from_millis(clock.millis().saturating_sub(orphan_age_ms)),
+        }));
+        // Rescheduled when the job completes.
+        NEVER
+    }
+
+    /// Tracks how long members have been down.
+    pub(super) fn track_downtime(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        let now = context.now.mono;
+        if self.can_run_gc(context) {
+            let (observed, is_complete) = (self.observed_members(), self.known_retention_floor().is_some());
+            let grace = context.settings.grace;
+            let core_effects =
+                self.downtimes.step(now, grace, &self.ring, &observed, &self.expired_members, is_complete);
+            effects.extend(core_effects.into_iter().map(|effect| match effect {
+                MemberExpiryEffect::Save(bytes) => ControlEffect::Job(StorageJob::SaveDowntimes(bytes)),
+                MemberExpiryEffect::Expire(vote) => ControlEffect::ExpireMember(vote),
+            }));
+        }
+        now + CHECK_INTERVAL
+    }
+
+    /// The retention floor, if known: this node holds no older data for other nodes.
+    pub(super) fn known_retention_floor(&self) -> Option<Hlc> {
+        Some(self.retention_floor).filter(|retention_floor| *retention_floor > Hlc::ZERO)
+    }
+
+    /// Whether tombstone GC can run: data can be as old as the grace period, the cluster exists, the clock
+    /// has settled, and the store has not failed.
+    fn can_run_gc(&self, context: &ControlContext) -> bool {
+        let can_be_old = context.now.wall.0 > millis(context.settings.grace);
+        can_be_old && self.topology.is_some() && self.clock.is_trusted() && self.store.poisoned().is_none()
+    }
+
+    /// The retention floors of all members, including this node. While any member is expired, a floor counts
+    /// only if its node has the same topology document as this one, and therefore rejects the same members.
+    fn retention_floors(&self) -> BTreeMap<NodeId, Hlc> {
+        let required_topology = self.topology.as_ref().filter(|_| !self.expired_members.is_empty());
+        let required_topology = required_topology.map(|topology| TopologyFingerprint::of(topology));
+        let published = self.views.iter().filter_map(|view| {
+            let node_state = view.node_state.as_ref()?;
+            let counts = required_topology.is_none_or(|fingerprint| node_state.topology == fingerprint);
+            Some((view.id, node_state.retention_floor.filter(|_| counts)?))
+        });
+        published.chain([(self.options.node, self.retention_floor)]).collect()
+    }
+
+    /// The observed state of the other members of the ring.
+    fn observed_members(&self) -> BTreeMap<NodeId, ObservedMember> {
+        let (own, ring) = (self.options.node, &self.ring);
+        let members = self.topology.iter().flat_map(|topology| topology.members.values());
+        let others = members.filter(|member| ring.contains(member.id) && member.id != own);
+        others
+            .map(|member| {
+                let node_state = self.view(member.id).and_then(|view| view.node_state.as_ref());
+                let observed = ObservedMember {
+                    is_up: self.is_alive(member.id),
+                    incarnation: member.incarnation,
+                    is_complete: node_state.is_some_and(|node_state| node_state.retention_floor.is_some()),
+                    votes: node_state.map(|node_state| node_state.expiry_votes.clone()).unwrap_or_default(),
+                };
+                (member.id, observed)
+            })
+            .collect()
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

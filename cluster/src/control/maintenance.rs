@@ -1,0 +1,131 @@
+//! Store maintenance: counts keys, salvages corrupt files, and reclaims space on a full disk.
+
+use std::time::Duration;
+
+use gyre_storage::{SlotSet, StorageError};
+
+use super::timers::Task;
+use super::{Control, ControlContext, ControlEffect, ControlEvent, NEVER, StorageJob, ok_or_log};
+use crate::time::MonoMicros;
+
+/// Interval between checks for corruption and for a full disk.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a failed salvage is retried.
+const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
+
+/// Keys counted per step: a few milliseconds of work.
+const STEP_KEYS: usize = 4_096;
+/// Pause after a step, as a multiple of its duration, while there are no writes.
+const PAUSE_FACTOR: u32 = 1;
+/// The pause under writes, while the row cache is still learning which keys exist.
+const PAUSE_FACTOR_WARMUP: u32 = 4;
+/// The pause under writes once all keys are known. It is long because most new counts soon become stale
+/// again.
+const PAUSE_FACTOR_BUSY: u32 = 49;
+/// Delay before the next step if no count was stale, or if the step failed.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// State of the maintenance tasks.
+#[derive(Default)]
+pub(super) struct Maintenance {
+    /// Number of rows committed at the last counting step.
+    rows_counted: u64,
+    /// Number of commits at the last full compaction; `None` if the disk has had free space since.
+    commits_at_compaction: Option<u64>,
+}
+
+impl Control {
+    /// Counts keys. After a start it counts all of them, which also teaches the row cache which keys exist.
+    /// Later it only refreshes stale counts ([`gyre_storage::Store::recount_step`]).
+    pub(super) fn count_keys(context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
+        effects.push(ControlEffect::Job(StorageJob::Count { now: context.now.wall, keys: STEP_KEYS }));
+        NEVER
+    }
+
+    /// Handles a counting step that ran for `elapsed`. `has_elements` is `Ok(false)` if no count was stale.
+    pub(super) fn on_keys_counted(
+        &mut self,
+        context: &ControlContext,
+        has_more: Result<bool, StorageError>,
+        elapsed: Duration,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let rows = self.store.rows_committed();
+        let is_quiet = std::mem::replace(&mut self.maintenance.rows_counted, rows) == rows;
+        let pause_factor = match (is_quiet, self.store.is_key_filter_complete()) {
+            (true, _) => PAUSE_FACTOR,
+            (false, false) => PAUSE_FACTOR_WARMUP,
+            (false, true) => PAUSE_FACTOR_BUSY,
+        };
+        let has_more = ok_or_log(has_more, "count keys", effects).unwrap_or(false);
+        self.timers
+            .schedule(Task::Count, context.now.mono + if has_more { elapsed * pause_factor } else { PAUSE });
+    }
+
+    /// Starts salvage as soon as corruption is detected: the readable data replaces the corrupt files. The
+    /// affected slots are marked for repair, so anti-entropy restores the lost rows.
+    pub(super) fn salvage(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        if !self.store.corruption_stats().needs_salvage {
+            return context.now.mono + CHECK_INTERVAL;
+        }
+        effects.push(ControlEffect::Log(ControlEvent::CorruptionDetected));
+        effects.push(ControlEffect::Job(StorageJob::Salvage { has_replicas: self.has_replicas() }));
+        NEVER
+    }
+
+    /// Handles the result of salvage. `lost` holds the slots that may have lost rows.
+    pub(super) fn on_salvaged(
+        &mut self,
+        context: &ControlContext,
+        lost: Result<SlotSet, StorageError>,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        let delay = if lost.is_ok() { CHECK_INTERVAL } else { SALVAGE_RETRY_DELAY };
+        self.timers.schedule(Task::Salvage, context.now.mono + delay);
+        let lost = lost.map(|slots| slots.len());
+        effects.push(ControlEffect::Log(ControlEvent::Salvaged { lost, has_replicas: self.has_replicas() }));
+    }
+
+    /// Reclaims the space of deleted data on a full disk. RocksDB compacts only when new files arrive, and on
+    /// a full disk none do.
+    pub(super) fn reclaim(
+        &mut self,
+        context: &ControlContext,
+        effects: &mut Vec<ControlEffect>,
+    ) -> MonoMicros {
+        // Always compact once, to cover deletions made just before the disk filled up.
+        let commits = Some(self.store.commits());
+        if !self.store.is_full() {
+            self.maintenance.commits_at_compaction = None;
+        } else if self.maintenance.commits_at_compaction != commits {
+            self.maintenance.commits_at_compaction = commits;
+            effects.push(ControlEffect::Job(StorageJob::Compact));
+            return NEVER;
+        }
+        context.now.mono + CHECK_INTERVAL
+    }
+
+    /// Handles a compaction that ran for `elapsed`.
+    pub(super) fn on_compacted(
+        &mut self,
+        context: &ControlContext,
+        result: Result<(), StorageError>,
+        elapsed: Duration,
+        effects: &mut Vec<ControlEffect>,
+    ) {
+        if ok_or_log(result, "reclaim the space of deleted data", effects).is_none() {
+            self.maintenance.commits_at_compaction = None;
+        }
+        // Pause for as long as the compaction took, to leave capacity for reads.
+        self.timers.schedule(Task::Reclaim, context.now.mono + elapsed.max(CHECK_INTERVAL));
+    }
+
+    /// Whether this node's data has other replicas. All slots have the same number of replicas.
+    fn has_replicas(&self) -> bool {
+        self.ring.replicas(0).len() > 1
+    }
+}

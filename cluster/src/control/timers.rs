@@ -1,0 +1,96 @@
+//! The timer table of the control plane: the next deadline of each background task.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::time::MonoMicros;
+
+/// Results that arrive within this window are processed as one batch.
+const BATCH_WINDOW: Duration = Duration::from_millis(2);
+/// Minimum delay between two runs of a task. Without it, a task that is always due would never let time
+/// advance.
+const RESCHEDULE_DELAY_MIN: Duration = Duration::from_millis(1);
+
+/// A background task of the control plane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Task {
+    /// Cluster bootstrap.
+    Bootstrap,
+    /// Clock comparison. Runs ahead of the tasks below, which depend on the time.
+    Clocks,
+    Gossip,
+    Hints,
+    Repair,
+    /// Releases anti-entropy results that were delayed for throttling.
+    ThrottledRepair,
+    Sweep,
+    Evict,
+    TombstoneGc,
+    /// Computes the retention floor: the age of the oldest data that this node holds for other nodes.
+    RetentionFloor,
+    MemberExpiry,
+    /// Key counting.
+    Count,
+    /// Salvage of corrupt files.
+    Salvage,
+    /// Reclaiming space on a full disk.
+    Reclaim,
+    /// Ring transitions (rebalancing).
+    Ring,
+    /// Invalidation of client-side caches.
+    Tracking,
+}
+
+/// The next deadline of each task.
+#[derive(Debug)]
+pub(super) struct Timers(BTreeMap<Task, MonoMicros>);
+
+impl Timers {
+    /// Schedules every task for `now`.
+    pub(super) fn new(now: MonoMicros) -> Timers {
+        let tasks = [
+            Task::Bootstrap,
+            Task::Clocks,
+            Task::Gossip,
+            Task::Hints,
+            Task::Repair,
+            Task::ThrottledRepair,
+            Task::Sweep,
+            Task::Evict,
+            Task::TombstoneGc,
+            Task::RetentionFloor,
+            Task::MemberExpiry,
+            Task::Count,
+            Task::Salvage,
+            Task::Reclaim,
+            Task::Ring,
+            Task::Tracking,
+        ];
+        Timers(tasks.map(|task| (task, now)).into())
+    }
+
+    pub(super) fn due(&self, now: MonoMicros) -> Option<Task> {
+        self.0.iter().find(|(_, deadline)| **deadline <= now).map(|(task, _)| *task)
+    }
+
+    /// The earliest deadline of any task.
+    pub(super) fn next(&self) -> MonoMicros {
+        self.0.values().copied().min().unwrap_or(MonoMicros(u64::MAX))
+    }
+
+    /// Reschedules `task`, which ran at `now`, for `deadline`.
+    pub(super) fn reschedule(&mut self, task: Task, deadline: MonoMicros, now: MonoMicros) {
+        self.0.insert(task, deadline.max(now + RESCHEDULE_DELAY_MIN));
+    }
+
+    /// Schedules `task` for `deadline`, unless it is already due earlier.
+    pub(super) fn schedule(&mut self, task: Task, deadline: MonoMicros) {
+        let due = self.0.entry(task).or_insert(deadline);
+        *due = deadline.min(*due);
+    }
+
+    /// Schedules `task` after a short batching delay, since more input for it may follow.
+    pub(super) fn schedule_soon(&mut self, task: Task, now: MonoMicros) {
+        self.schedule(task, now + BATCH_WINDOW);
+    }
+}

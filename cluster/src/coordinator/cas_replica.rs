@@ -1,0 +1,329 @@
+//! The replica's side of the compare-and-set (CAS) that commits a read-modify-write (RMW). A replica
+//! *accepts* the primary's row if its own record of the key has the digest that the primary expects.
+//!
+//! The key stays locked from the comparison until the row is committed. If the primary needs more than one
+//! acceptor, the CAS has two phases: this replica *prepares* the row, and stores it when the primary sends
+//! the decision to commit.
+
+use bytes::Bytes;
+use gyre_storage::{Body, Cell, Hlc, Record, Row, StringEncoding, UnixMillis, Version};
+
+use super::Coordinator;
+use super::context::Context;
+use super::locks::{LockRequest, LockResult, WaitPolicy};
+use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::shell::{LinkId, OpId, ReadMode, Shell, Ticket};
+use crate::level::{Consistency, Quorums};
+use crate::message::{CasMode, Message, Reason, RequestId};
+use crate::node::NodeId;
+use crate::time::Now;
+
+/// The round that reads the local record.
+const READING: u8 = 1;
+/// The round that stores the row.
+const STORING: u8 = 2;
+
+impl Coordinator {
+    /// Handles a CAS request that `primary` sent over `link`. If the local record matches `condition`, stores
+    /// `row`, or only prepares it, depending on `mode`.
+    pub(super) fn serve_cas(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        primary: NodeId,
+        (link, request): (LinkId, RequestId),
+        (mut condition, mode): (CasCondition, CasMode),
+        row: &Row<'_>,
+    ) {
+        let replicas = self.env.ring.replicas(row.key.slot());
+        let index = replicas.iter().position(|&replica| replica == primary).unwrap_or(replicas.len());
+        let is_two_phase = mode == CasMode::Prepare;
+        let waits = if mode == CasMode::Resolve { WaitPolicy::Any } else { WaitPolicy::LowerPriority };
+        let lock_request = LockRequest::for_rmw(primary, index, waits);
+        let (op, key_hash) = (self.operations.next_id(), row.key.hash64());
+        let lock = if self.overload_error().is_some() {
+            LockResult::Rejected
+        } else {
+            shell.lock(key_hash, op, lock_request)
+        };
+        let cx = &mut Context::new(&mut self.env, shell, now, op, row.key);
+        let comparison = match lock {
+            LockResult::Acquired => condition.check(cx, link),
+            LockResult::Queued => Comparison::Pending,
+            LockResult::Rejected => Comparison::Conflict,
+        };
+        match comparison {
+            // Fast path: the common case needs no operation state.
+            Comparison::Match if !is_two_phase => {
+                return shell.apply(Ticket::CasAccepted { link, request, key_hash }, row);
+            }
+            Comparison::Match => {
+                shell.respond(link, &Message::CasPrepared { request, prepared_id: op.request(0) });
+            }
+            Comparison::Pending => {}
+            Comparison::AlreadyStored | Comparison::Conflict | Comparison::InDoubt => {
+                if lock == LockResult::Acquired {
+                    shell.unlock(key_hash);
+                }
+                return shell.respond(link, &reply_without_write(request, comparison));
+            }
+        }
+        let value = match row.body {
+            Body::Value(value) => OwnedBody::String(shell.retain_value(value), None),
+            Body::ValueWithEncoding(form, value) => OwnedBody::String(shell.retain_value(value), Some(form)),
+            Body::Tombstone => OwnedBody::Fixed(Body::Tombstone),
+            Body::Counter { base, sum } => OwnedBody::Fixed(Body::Counter { base, sum }),
+            Body::Siblings { base, set } => OwnedBody::Siblings(base, shell.retain_value(set)),
+        };
+        let cas = CasReplicaOp {
+            primary,
+            link,
+            request,
+            condition,
+            is_two_phase,
+            cell: row.cell,
+            expiry: row.expiry,
+            value,
+            phase: if comparison == Comparison::Match { Phase::Prepared } else { Phase::Comparing },
+            is_locked: lock == LockResult::Acquired,
+        };
+        let deadline = self.env.timers.requests.start(now.mono, op);
+        let origin = Origin::Peer { link, request };
+        self.operations.insert(op, row.key, origin, deadline, AnyOperation::CasReplica(Box::new(cas)));
+    }
+
+    /// Commits or aborts the prepared row `prepared_id`, as `primary` has decided.
+    pub(super) fn serve_cas_decision(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        primary: NodeId,
+        (link, request): (LinkId, RequestId),
+        prepared_id: RequestId,
+        is_commit: bool,
+    ) {
+        let op = OpId::of_request(prepared_id).0;
+        let phase = self.operations.get(op).and_then(|in_flight| match &in_flight.operation {
+            AnyOperation::CasReplica(cas) if cas.link == link => Some(cas.phase),
+            _ => None,
+        });
+        match phase {
+            Some(Phase::Prepared) => {
+                let decision = Response {
+                    from: primary,
+                    round: 0,
+                    content: Content::CasDecision { request, is_commit },
+                };
+                self.drive(shell, now, op, |operation, cx| operation.on_response(cx, decision));
+            }
+            // A duplicate message: the reply follows once the row is stored.
+            Some(Phase::Storing) => {}
+            // The prepared row was dropped, and another row may have been accepted since.
+            _ if is_commit && request != RequestId::NONE => {
+                shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The result of comparing the locked key with a CAS request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Comparison {
+    /// The record has the expected digest.
+    Match,
+    /// The record already contains the row: the request is a duplicate.
+    AlreadyStored,
+    Conflict,
+    /// A transaction on the key is in doubt on this node.
+    InDoubt,
+    /// The result is not known yet: the comparison waits for the lock or for a disk read.
+    Pending,
+}
+
+/// The preconditions of a CAS request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CasCondition {
+    version: Version,
+    /// When the RMW was requested.
+    requested_at: Hlc,
+    /// The expected digest: that of the record from which the primary computed the row.
+    expected_digest: u64,
+    quorums: Quorums,
+    /// Whether the row is newer than every in-doubt RMW of the key. If not, the CAS fails and the primary
+    /// retries with a later version.
+    is_newest: bool,
+}
+
+impl CasCondition {
+    pub(super) fn new(
+        version: Version,
+        requested_at: Hlc,
+        expected_digest: u64,
+        quorums: Quorums,
+    ) -> CasCondition {
+        CasCondition { version, requested_at, expected_digest, quorums, is_newest: false }
+    }
+
+    /// Compares the local record with the request that arrived over `link`.
+    fn check(&mut self, cx: &mut Context<'_>, link: LinkId) -> Comparison {
+        let (key_hash, requested_at) = (cx.key.hash64(), self.requested_at);
+        if cx.shell.is_fenced_by_failover(key_hash, requested_at) {
+            // The sender has missed the primary failover, and would retry unless notified.
+            cx.shell.respond(link, &Message::Failover { key_hash, requested_at });
+            return Comparison::Conflict;
+        }
+        if let Some(reason) = cx.env.config.transactions.conflict(key_hash, true, self.quorums, cx.now.mono) {
+            return if reason == Reason::InDoubt { Comparison::InDoubt } else { Comparison::Conflict };
+        }
+        self.is_newest = cx.shell.begin_rmw(cx.key, self.version);
+        cx.read_local(READING, ReadMode::Versions, Consistency::One)
+            .map_or(Comparison::Pending, |record| self.compare(&record))
+    }
+
+    fn compare(self, record: &Record) -> Comparison {
+        match () {
+            () if record.newest_version() == self.version => Comparison::AlreadyStored,
+            () if self.is_newest && record.digest() == self.expected_digest => Comparison::Match,
+            () => Comparison::Conflict,
+        }
+    }
+}
+
+/// The reply after the store has committed or rejected the row.
+pub(super) fn reply_after_write(request: RequestId, content: &Content) -> Message<'static> {
+    match *content {
+        Content::Failed(reason) => Message::Failed { request, reason },
+        _ => Message::Applied { request },
+    }
+}
+
+/// The reply if there is nothing to store.
+fn reply_without_write(request: RequestId, comparison: Comparison) -> Message<'static> {
+    match comparison {
+        Comparison::AlreadyStored => Message::Applied { request },
+        Comparison::InDoubt => Message::Failed { request, reason: Reason::InDoubt },
+        _ => Message::Conflict { request },
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Comparing,
+    /// Prepared, and waiting for the primary's decision.
+    Prepared,
+    Storing,
+}
+
+/// An owned row body, which outlives the receive buffer.
+#[derive(Debug)]
+enum OwnedBody {
+    String(Bytes, Option<StringEncoding>),
+    Siblings(Version, Bytes),
+    Fixed(Body<'static>),
+}
+
+#[derive(Debug)]
+pub(crate) struct CasReplicaOp {
+    primary: NodeId,
+    link: LinkId,
+    request: RequestId,
+    condition: CasCondition,
+    is_two_phase: bool,
+    cell: Cell,
+    expiry: Option<UnixMillis>,
+    value: OwnedBody,
+    phase: Phase,
+    is_locked: bool,
+}
+
+impl CasReplicaOp {
+    fn on_compared(&mut self, cx: &mut Context<'_>, comparison: Comparison) -> Action {
+        match comparison {
+            Comparison::Pending => Action::Wait,
+            Comparison::AlreadyStored | Comparison::Conflict | Comparison::InDoubt => {
+                self.end(cx, &reply_without_write(self.request, comparison))
+            }
+            Comparison::Match if !self.is_two_phase => self.store(cx),
+            Comparison::Match => {
+                self.phase = Phase::Prepared;
+                cx.shell.respond(
+                    self.link,
+                    &Message::CasPrepared { request: self.request, prepared_id: cx.op.request(0) },
+                );
+                Action::Wait
+            }
+        }
+    }
+
+    fn store(&mut self, cx: &mut Context<'_>) -> Action {
+        self.phase = Phase::Storing;
+        let body = match &self.value {
+            OwnedBody::String(value, form) => Body::string(value, *form),
+            OwnedBody::Siblings(base, set) => Body::Siblings { base: *base, set },
+            OwnedBody::Fixed(body) => *body,
+        };
+        let (version, expiry) = (self.condition.version, self.expiry);
+        let row = Row { key: cx.key, cell: self.cell, version, expiry, body };
+        cx.shell.apply(Ticket::Op(cx.op.request(STORING)), &row);
+        Action::Wait
+    }
+
+    /// Abandons the CAS because the primary appears to have abandoned it.
+    fn abandon(&self, cx: &mut Context<'_>) -> Action {
+        match self.phase {
+            // The primary may still be waiting for a reply.
+            Phase::Comparing => self.end(cx, &Message::Conflict { request: self.request }),
+            Phase::Prepared => {
+                cx.shell.mark_in_doubt(cx.key, self.condition.version);
+                Action::Remove
+            }
+            // The lock must be held until the row is committed.
+            Phase::Storing => Action::Wait,
+        }
+    }
+
+    fn end(&self, cx: &mut Context<'_>, reply: &Message<'_>) -> Action {
+        cx.shell.respond(self.link, reply);
+        Action::Remove
+    }
+}
+
+impl Operation for CasReplicaOp {
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        match response.content {
+            Content::CasDecision { request, is_commit: true } => {
+                self.request = request;
+                self.store(cx)
+            }
+            Content::CasDecision { .. } => Action::Remove,
+            Content::PeerLost if response.from == self.primary => self.abandon(cx),
+            _ if !cx.is_self(response.from) => Action::Wait,
+            Content::Locked => {
+                self.is_locked = true;
+                let comparison = self.condition.check(cx, self.link);
+                self.on_compared(cx, comparison)
+            }
+            Content::Found(record) | Content::Versions(record) => {
+                self.on_compared(cx, self.condition.compare(&record))
+            }
+            Content::Failed(Reason::LargeCollection) => {
+                self.end(cx, &Message::Conflict { request: self.request })
+            }
+            content @ (Content::Applied | Content::Superseded { .. } | Content::Failed(_)) => {
+                self.end(cx, &reply_after_write(self.request, &content))
+            }
+            _ => Action::Wait,
+        }
+    }
+
+    fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
+        self.abandon(cx)
+    }
+
+    fn clean_up(&mut self, cx: &mut Context<'_>) {
+        if self.is_locked {
+            cx.shell.unlock(cx.key.hash64());
+        }
+    }
+}

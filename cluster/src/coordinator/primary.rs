@@ -1,0 +1,215 @@
+//! Primary selection and failover for read-modify-writes (RMWs). A key's *primary* is its first live replica,
+//! which executes the key's RMWs one at a time. Other nodes [forward](super::forward) RMWs to it.
+//!
+//! A node that declines to act as primary has applied nothing, so the coordinator tries the next replica. An
+//! unresponsive primary may have applied the RMW. If the RMW is committed by
+//! [compare-and-set](super::cas_replica), it then *fails over* to the next replica:
+//!
+//! 1. The new primary fences the old one: it notifies all other replicas, which from then on reject the RMWs
+//!    requested up to that time.
+//! 2. It reads the key. If no row is newer than the request, the old primary has not applied the RMW and
+//!    never will, so the new primary applies it. Otherwise the client learns that the outcome is unknown
+//!    ([`Failure::Timeout`]).
+//!
+//! The coordinator announces whether it may fail over. A primary that would need fallbacks declines such a
+//! request, because they can be neither fenced nor read by the new primary.
+
+use gyre_storage::{EvictionSample, Hlc, KeyRef};
+
+use super::Coordinator;
+use super::context::{Context, Environment};
+use super::forward::{self, ForwardOp};
+use super::operation::{AnyOperation, Origin};
+use super::replicas::Replicas;
+use super::shell::{OpId, Shell, Tag};
+use super::statistics::OperationClass;
+use crate::level::{Consistency, Quorums};
+use crate::message::{Levels, Message};
+use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
+use crate::rmw::Rmw;
+use crate::time::Now;
+
+/// The result of the previous attempt to forward an RMW, if any.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PreviousAttempt {
+    None,
+    /// This node rejected the request and applied nothing.
+    Rejected(NodeId),
+    /// The previous primary became unresponsive, and may have applied the RMW.
+    Unresponsive(Failover),
+}
+
+/// The first attempt of a read-modify-write whose primary became unresponsive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Failover {
+    pub(crate) former_primary: NodeId,
+    /// When the command was forwarded to it.
+    pub(crate) requested_at: Hlc,
+}
+
+impl Coordinator {
+    /// Executes an RMW on the first live replica of `key` or, with sloppy quorums, on a fallback if no
+    /// replica is alive. Ends in [`Outcome::Modified`] or [`Outcome::Rejected`].
+    pub fn read_modify_write(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+        levels: impl Into<Levels>,
+    ) {
+        self.hot.sample(now.mono, key, true);
+        let levels = levels.into();
+        let origin = Origin::Client { tag, class: OperationClass::Rmw, level: levels.write };
+        self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
+    }
+
+    /// Deletes the collection at `key` if a majority confirms that it has expired, since a client may have
+    /// extended its TTL. Ends like [`Coordinator::read_modify_write`].
+    pub fn delete_if_expired(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
+        // Any run of commands, even an empty one, deletes an expired collection.
+        self.rmw_at_quorum(shell, now, tag, key, &Rmw::Collection { commands: &[] });
+    }
+
+    /// Deletes a key if a majority confirms that it has not been written since it was sampled. Ends like
+    /// [`Coordinator::read_modify_write`], with the reply 1 if the key was deleted.
+    pub fn evict(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, victim: &EvictionSample) {
+        let (key, version) = (KeyRef::new(victim.db, &victim.key), victim.version);
+        self.rmw_at_quorum(shell, now, tag, key, &Rmw::DeleteIfVersion { version });
+    }
+
+    fn rmw_at_quorum(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>, rmw: &Rmw<'_>) {
+        let (read, write, quorums) = (Consistency::Quorum, Consistency::Quorum, Quorums::Strict);
+        let levels = Levels { read, write, quorums };
+        let origin = Origin::Client { tag, class: OperationClass::Admin, level: write };
+        self.route_rmw(shell, now, origin, key, (rmw, levels), PreviousAttempt::None);
+    }
+
+    fn route_rmw(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        origin: Origin,
+        key: KeyRef<'_>,
+        (rmw, levels): (&Rmw<'_>, Levels),
+        previous_attempt: PreviousAttempt,
+    ) {
+        let (replicas, quorum) = self.env.rmw_replicas(key, rmw, levels);
+        let failed_over = if let PreviousAttempt::Unresponsive(failover) = previous_attempt {
+            Some(failover)
+        } else {
+            None
+        };
+        let uses_cas = !rmw.has_context();
+        let premature = || self.env.premature_fallback(&replicas, levels, now.mono).filter(|_| uses_cas);
+        if let Some(failure) = self.overload_error().or_else(premature) {
+            let failure =
+                failed_over.map_or(failure, |_| Failure::Timeout { needed: quorum.needed(), acked: 0 });
+            return self.end(shell, origin, Outcome::Failed(failure));
+        }
+        for primary in replicas
+            .primary_candidates()
+            .filter(|&primary| previous_attempt != PreviousAttempt::Rejected(primary))
+        {
+            if primary == self.env.config.node {
+                return self.execute_rmw(
+                    shell,
+                    now,
+                    (origin, None, failed_over),
+                    key,
+                    (rmw, levels, replicas),
+                );
+            }
+            let op = self.operations.next_id();
+            let (request, deadline) = (op.request(0), forward::deadline(&self.env, now, rmw));
+            let requested_at =
+                failed_over.map_or_else(|| self.env.request_timestamp(now), |failover| failover.requested_at);
+            let former_primary = failed_over.map(|failover| failover.former_primary);
+            let needed = replicas.quorum(levels.write).needed();
+            let forward =
+                ForwardOp::new(primary, needed, requested_at, (rmw, levels, &replicas), previous_attempt);
+            let may_fail_over = forward.may_fail_over;
+            let message = Message::Rmw {
+                request,
+                key,
+                deadline,
+                requested_at,
+                former_primary,
+                may_fail_over,
+                levels,
+                rmw: *rmw,
+            };
+            if Context::new(&mut self.env, shell, now, op, key).send(primary, &message) {
+                self.env.statistics.forwarded += 1;
+                let deadline = self.env.timers.forwards.start(now.mono, op);
+                return self.operations.insert(op, key, origin, deadline, AnyOperation::Forward(forward));
+            }
+        }
+        let failure = match failed_over {
+            Some(_) => Failure::Timeout { needed: quorum.needed(), acked: 0 },
+            None => replicas.unavailable(quorum).unwrap_or(Failure::NoPrimary),
+        };
+        self.end(shell, origin, Outcome::Failed(failure));
+    }
+
+    /// Retries the RMW that `op` forwarded on another replica.
+    pub(super) fn reroute_rmw(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        op: OpId,
+        previous_attempt: PreviousAttempt,
+    ) {
+        let Some(in_flight) = self.operations.remove(op) else { return };
+        let (origin, key) = (in_flight.origin, in_flight.key.key());
+        if let AnyOperation::Forward(ForwardOp { retained: Some((rmw, levels)), .. }) = &in_flight.operation {
+            self.route_rmw(shell, now, origin, key, (&rmw.as_rmw(), *levels), previous_attempt);
+        }
+    }
+}
+
+impl Environment {
+    /// The replica set of `key` for an RMW that a peer has forwarded to this node. Returns `None` if this
+    /// node may not act as primary.
+    ///
+    /// If this node is not in the set but sloppy quorums allow any member as a fallback, the peer's view of
+    /// which replicas are down differs from the local one. This node then replaces the last replica,
+    /// preferring one that is down: its own counter cells must be stored locally, and hinted handoff passes
+    /// them on. If the peer has not learned of a new ring yet, the previous ring is used.
+    pub(crate) fn replicas_as_primary(
+        &mut self,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+        levels: Levels,
+    ) -> Option<Replicas> {
+        let replicas = self.replicas_in_current_ring(key, rmw, levels);
+        let Some(former_ring) = self.former_ring.take_if(|_| replicas.is_none()) else { return replicas };
+        let ring = std::mem::replace(&mut self.ring, former_ring);
+        let are_all_writable = std::mem::replace(&mut self.peers.are_all_writable, false);
+        let replicas = self.replicas_in_current_ring(key, rmw, levels);
+        self.former_ring = Some(std::mem::replace(&mut self.ring, ring));
+        self.peers.are_all_writable = are_all_writable;
+        replicas
+    }
+
+    fn replicas_in_current_ring(&self, key: KeyRef<'_>, rmw: &Rmw<'_>, levels: Levels) -> Option<Replicas> {
+        let local = self.config.node;
+        let (mut replicas, _) = self.rmw_replicas(key, rmw, levels);
+        if self.is_full(local) {
+            // The peer did not know yet that the disk is full. The store reserves space for this case.
+            replicas = replicas.with_full_owners();
+        }
+        if replicas.index_of(local).is_none() {
+            let is_strict = levels.quorums == Quorums::Strict;
+            if is_strict || !self.accepts_writes(local) || !self.ring.contains(local) {
+                return None;
+            }
+            let last = replicas.len().checked_sub(1)?;
+            let absent = (0..replicas.len()).rev().find(|&index| replicas.is_absent(index));
+            replicas.set_fallback(absent.unwrap_or(last), local);
+        }
+        Some(replicas)
+    }
+}

@@ -1,0 +1,128 @@
+//! Blocking read repair: merges the records of replicas that disagree, and stores the result on a quorum.
+
+use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, repeated_name_bytes};
+
+use super::{ReadPhase, ReadRound, ReplicaReply};
+use crate::coordinator::context::Context;
+use crate::coordinator::shell::{Shell, Ticket};
+use crate::level::QuorumStatus;
+use crate::message::{Message, RequestId};
+use crate::node::NodeId;
+use crate::outcome::Failure;
+use crate::ring::bit;
+
+impl ReadRound {
+    /// Merges the fetched records and sends each replica the rows that it lacks.
+    pub(super) fn begin_repair(&mut self, cx: &mut Context<'_>) {
+        let replicas = self.replicas;
+        let merged = self.replies.iter().filter_map(ReplicaReply::record);
+        let merged = merged.fold(Record::ABSENT, |all, one| all.merge(one));
+        let in_preference_list =
+            self.replies.iter().enumerate().filter(|&(index, _)| !replicas.is_extra_hint_holder(index));
+        let stored = in_preference_list.filter_map(|(_, reply)| reply.record());
+        let lacking = stored.map(|stored| missing_in(stored, &merged, cx.key));
+        let lacking = lacking.fold(Record::ABSENT, |all, one| all.merge(&one));
+        self.phase = ReadPhase::Repair { merged };
+        let replied = self.mask(|reply| reply.record().is_some());
+        for index in (0..replicas.len())
+            .filter(|&index| replied & bit(index) != 0 && !replicas.is_extra_hint_holder(index))
+        {
+            self.repair(cx, index);
+        }
+        // Replicas that have not replied probably lack the same rows, so repair them in the background. Skip
+        // fallbacks, which probably lack everything and do not need it.
+        for (index, node) in self.replicas.iter().filter(|&(index, _)| replied & bit(index) == 0) {
+            let is_sent = !self.replicas.is_fallback(index)
+                && !lacking.is_absent()
+                && send_repair(cx, node, RequestId::NONE, &lacking);
+            cx.env.statistics.repairs_background += u64::from(is_sent);
+        }
+    }
+
+    /// Sends replica `index` the rows of the merged record that it lacks, or all rows if it has not replied.
+    fn repair(&mut self, cx: &mut Context<'_>, index: usize) {
+        let ReadPhase::Repair { merged } = &self.phase else { return };
+        let Some(reply) = self.replies.get_mut(index) else { return };
+        let missing = missing_in(reply.record().unwrap_or(&Record::ABSENT), merged, cx.key);
+        if missing.is_absent() {
+            return self.quorum.ack(index);
+        }
+        cx.env.statistics.repairs_blocking += u64::from(reply.record().is_some());
+        let (node, request) = (self.replicas.contact(index), cx.op.request(self.round));
+        if !send_repair(cx, node, request, &missing) {
+            return self.quorum.fail(index);
+        }
+        if reply.record().is_none() {
+            *reply = ReplicaReply::Record(Record::ABSENT);
+        }
+        // If the contact is a fallback, store a hint so that the owner also receives the rows.
+        let newest = merged.newest_version();
+        if self.replicas.is_fallback(index) && !cx.store_hint_on(node, self.replicas.owner(index), newest) {
+            cx.shell.drop_hint(cx.key, newest);
+        }
+    }
+
+    /// Waits for the repairs. A replica that fails meanwhile is replaced by one that has not been contacted.
+    pub(super) fn advance_repair(&mut self, cx: &mut Context<'_>) -> Option<Result<Record, Failure>> {
+        loop {
+            let ReadPhase::Repair { merged } = &self.phase else { return None };
+            if self.quorum.status() == QuorumStatus::Met {
+                return Some(Ok(merged.clone()));
+            }
+            // No repair is outstanding for a replica that has not replied.
+            let (replied, pending) = (self.mask(|reply| reply.record().is_some()), self.quorum.pending());
+            if self.quorum.is_met_with(replied & pending) {
+                return None;
+            }
+            let is_idle = |&(index, node): &(usize, NodeId)| {
+                pending & !replied & bit(index) != 0 && cx.env.is_alive(node)
+            };
+            let Some((index, _)) = self.replicas.iter().find(is_idle) else {
+                return Some(Err(self.timeout()));
+            };
+            self.repair(cx, index);
+        }
+    }
+}
+
+/// The rows of `merged` that `stored` lacks.
+fn missing_in(stored: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
+    if stored.is_absent() && merged.elements().is_none() {
+        return merged.clone();
+    }
+    let mut missing = RecordBuilder::default();
+    merged.rows_missing_in(stored, key).for_each(|row| missing.add(&row));
+    missing.build()
+}
+
+/// Sends `rows` to `node`, which may be this node. Returns `false` if they cannot be sent.
+pub(crate) fn send_repair(cx: &mut Context<'_>, node: NodeId, request: RequestId, rows: &Record) -> bool {
+    if cx.is_self(node) {
+        let ticket = if request == RequestId::NONE { Ticket::Ignored } else { Ticket::Op(request) };
+        apply_rows(cx.shell, ticket, cx.key, rows);
+        return true;
+    }
+    cx.send(node, &Message::Repair { request, key: cx.key, record: rows.clone() })
+}
+
+/// If separate element rows would repeat more bytes of the key name than this, the shell receives one element
+/// patch, which contains the name once.
+const PATCH_THRESHOLD_BYTES: usize = 1 << 20;
+
+/// Stores all of `rows` locally. The rows of one event-loop iteration are committed together or in order, so
+/// the result of the last row applies to all.
+pub(crate) fn apply_rows(shell: &mut dyn Shell, ticket: Ticket, key: KeyRef<'_>, rows: &Record) {
+    if repeated_name_bytes(key.key, 1) > 0
+        && rows
+            .elements()
+            .is_some_and(|all| repeated_name_bytes(key.key, all.rows().count()) > PATCH_THRESHOLD_BYTES)
+    {
+        return rows.each_row(key, |row| {
+            shell.apply(if row.cell == Cell::Patch { ticket } else { Ticket::Ignored }, row);
+        });
+    }
+    let mut rows = rows.rows(key).peekable();
+    while let Some(row) = rows.next() {
+        shell.apply(if rows.peek().is_some() { Ticket::Ignored } else { ticket }, &row);
+    }
+}

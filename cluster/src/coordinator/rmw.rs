@@ -1,0 +1,507 @@
+//! The state machine of a read-modify-write (RMW) on its primary.
+//!
+//! 1. The RMW is routed to the key's *primary* ([`super::primary`]).
+//! 2. The primary locks the key and reads its local record.
+//! 3. A pure function computes the reply and the new row from the record ([`crate::rmw`]).
+//! 4. The primary [proposes](cas_primary) the row to the other replicas as a compare-and-set (CAS). Once a
+//!    replica with the same record accepts it, the row is decided and the primary stores it. The primary
+//!    releases the lock, and replies when the write level is met. Remaining acknowledgments are collected in
+//!    the background, as for a blind write.
+//!
+//! If there is nothing to write, or the CAS conflicts on all other replicas, the primary reads the key at the
+//! read level ([`super::read`]), then replies or retries. At ONE, or if fallbacks replace too many replicas,
+//! there is no CAS: the primary computes the row from that read and writes it at the write level
+//! ([`super::write`]). Two nodes that both act as primary can then lose each other's updates.
+//!
+//! Without a CAS, increments and writes with a context (siblings) write a single-writer cell that belongs to
+//! this node. They therefore merge in the local record, whichever replicas serve the read. They also hold the
+//! lock until the row is stored locally, even after the client has its reply, because the next reader of the
+//! cell must see it.
+
+mod cas_primary;
+mod events;
+mod failover;
+mod group;
+mod locking;
+mod resolve;
+
+use gyre_storage::siblings::Dot;
+use gyre_storage::{Projection, Record, Version};
+
+use self::cas_primary::{Acceptors, CasProgress, CasRound};
+use self::group::Group;
+pub(crate) use self::group::JoinedOp;
+use super::context::Context;
+use super::forward::Forwarder;
+use super::operation::{Action, AnyOperation};
+use super::primary::Failover;
+use super::read::ReadRound;
+use super::replicas::Replicas;
+use super::rmw_buf::RmwBuf;
+use super::shell::{ReadMode, Ticket};
+use super::write::WriteRound;
+use crate::level::{Consistency, Quorum, QuorumStatus};
+use crate::message::{Levels, Reason};
+use crate::outcome::{Failure, Outcome};
+use crate::rmw::{self, NewBody, Rmw, RmwEffect, RmwError, RmwReply};
+use crate::time::MonoMicros;
+
+/// The phase of an RMW.
+#[derive(Debug)]
+enum RmwPhase {
+    /// Waiting behind earlier increments of the key.
+    Queueing,
+    Locking,
+    /// Waiting for the local record.
+    ReadingLocal,
+    /// Waiting for another replica to accept the row.
+    AwaitingCas,
+    ReadingQuorum(Box<ReadRound>),
+    /// Reading in order to [resolve] a proposal whose outcome is unknown.
+    Resolving(Box<ReadRound>),
+    /// Writing at the write level. Holds the pending reply.
+    Writing(RmwReply),
+    /// Background completion: the reply has been sent. The operation still waits for the local commit and,
+    /// unless overdue, for the remaining acknowledgments.
+    Background {
+        is_overdue: bool,
+    },
+}
+
+/// A read-modify-write on its primary.
+#[derive(Debug)]
+pub(crate) struct RmwOp {
+    rmw: RmwBuf,
+    levels: Levels,
+    replicas: Replicas,
+    /// The node that forwarded the RMW; `None` for a local client.
+    forwarder: Option<Forwarder>,
+    /// After a primary failover, the attempt on the unresponsive primary, which may have applied the RMW.
+    failed_over: Option<Failover>,
+    /// When the operation started, or started its latest read.
+    read_started_at: MonoMicros,
+    phase: RmwPhase,
+    /// The replicas that may [accept](cas_primary) the row; `None` if there is no CAS.
+    acceptors: Option<Acceptors>,
+    /// The version of the next proposed row.
+    version: Version,
+    /// The newest version read so far.
+    newest_read: Option<Version>,
+    cas: Option<CasRound>,
+    /// Distinguishes the replies of the current phase from late replies of the previous one.
+    round: u8,
+    is_locked: bool,
+    /// Whether the key is reserved in order to [resolve] the proposal, and how often that was tried.
+    is_reserved: bool,
+    resolutions: u8,
+    /// Whether the operation is at the front of the [queue of increments](locking).
+    is_queue_head: bool,
+    /// Whether this node has no vote because its store cannot be read.
+    is_abstaining: bool,
+    /// The local record, if the RMW writes this node's cell without a CAS. If this node abstains, the result
+    /// of the quorum read.
+    base_record: Record,
+    /// The write of the row, once it has been sent.
+    write_round: Option<WriteRound>,
+    /// The other RMWs in this group commit.
+    group: Group,
+}
+
+impl RmwOp {
+    pub(crate) fn boxed(
+        rmw: &Rmw<'_>,
+        levels: Levels,
+        replicas: Replicas,
+        forwarder: Option<Forwarder>,
+        failed_over: Option<Failover>,
+    ) -> AnyOperation {
+        AnyOperation::Rmw(Box::new(RmwOp {
+            rmw: RmwBuf::of(rmw),
+            levels,
+            replicas,
+            forwarder,
+            failed_over,
+            read_started_at: MonoMicros::default(),
+            phase: RmwPhase::Locking,
+            acceptors: None,
+            version: Version::ZERO,
+            newest_read: None,
+            cas: None,
+            round: 0,
+            is_locked: false,
+            is_reserved: false,
+            resolutions: 0,
+            is_queue_head: false,
+            is_abstaining: false,
+            base_record: Record::ABSENT,
+            write_round: None,
+            group: Group::default(),
+        }))
+    }
+
+    /// How many contacts have stored the row; `None` if no row was sent.
+    pub(crate) fn acknowledged(&self) -> Option<usize> {
+        self.write_round.as_ref().map(|write| write.quorum.acked())
+    }
+
+    fn write_quorum(&self) -> Quorum {
+        self.replicas.quorum(self.levels.write)
+    }
+
+    fn locked(&mut self, cx: &mut Context<'_>) -> Action {
+        self.is_locked = true;
+        self.close_group(cx);
+        if self.has_forwarder_timed_out(cx) {
+            return self.reject();
+        }
+        if self.rmw.uses_cas() && !self.is_abstaining {
+            self.acceptors = Acceptors::of(&self.replicas, cx.env.config.node, self.levels);
+            if self.failed_over.is_some() && self.acceptors.is_none() {
+                // Fallbacks do not know which rows the owners have accepted.
+                return Action::time_out(self.write_quorum().needed(), 0);
+            }
+            self.fence_former_primary(cx);
+        }
+        if self.acceptors.is_some() || !self.rmw.writes_own_cell() {
+            return self.begin(cx);
+        }
+        if !cx.shell.accepts_own_cells() {
+            // Other replicas would store this node's cell, but the local store would not. The next RMW would
+            // then start from the old cell and undo this one on those replicas.
+            return self.reject();
+        }
+        self.read_local(cx)
+    }
+
+    /// Starts an attempt to compute the row.
+    fn begin(&mut self, cx: &mut Context<'_>) -> Action {
+        // Other nodes may have newer data than the majority that would accept a row computed from the local
+        // record.
+        let must_read = || {
+            let may_be_stale =
+                self.levels.read > Consistency::Quorum || self.with_hint_holders(cx).has_stale();
+            may_be_stale || self.failed_over.is_some()
+        };
+        if self.acceptors.is_none() || self.newest_read.is_none() && must_read() {
+            return self.read(cx);
+        }
+        match cx.env.config.transactions.conflict(cx.key.hash64(), true, self.levels.quorums, cx.now.mono) {
+            Some(Reason::InDoubt) => return Action::fail(Failure::InDoubt),
+            // The read waits for the transaction.
+            Some(_) => return self.read(cx),
+            None => {}
+        }
+        self.version = cx.env.stamp_after(cx.now, self.newest_read.unwrap_or_default());
+        cx.shell.begin_rmw(cx.key, self.version);
+        if self.is_abstaining {
+            let read = std::mem::take(&mut self.base_record);
+            return self.on_local_record(cx, read);
+        }
+        self.read_local(cx)
+    }
+
+    fn read_local(&mut self, cx: &mut Context<'_>) -> Action {
+        self.round = self.round.wrapping_add(1);
+        self.phase = RmwPhase::ReadingLocal;
+        let request = cx.op.request(self.round);
+        let needs_value = self.acceptors.is_none() || self.rmw.as_rmw().needs_value();
+        let ticket = if needs_value { Ticket::Op(request) } else { Ticket::Versions(request) };
+        match cx.shell.read(ticket, cx.key) {
+            Some(record) => self.on_local_record(cx, record),
+            None => Action::Wait,
+        }
+    }
+
+    /// Computes a row from the local record and proposes it. If there is nothing to write, reads instead,
+    /// since other replicas may have newer data.
+    fn send_cas(&mut self, cx: &mut Context<'_>, acceptors: Acceptors, record: &Record) -> Action {
+        if let Some(action) = self.check_failover(cx, record) {
+            return action;
+        }
+        if self.needs_whole_key(cx, record) {
+            return Action::SetProjection(None);
+        }
+        let effect = self.apply(cx, record);
+        let (row, reply) = match effect {
+            Ok(RmwEffect { row: Some(row), reply, .. }) => (row, reply),
+            Ok(RmwEffect { reply, .. }) if acceptors.is_empty() => {
+                return Action::Finish(Outcome::Modified(reply));
+            }
+            _ => return self.read(cx),
+        };
+        if record.newest_version() >= self.version {
+            return self.read(cx);
+        }
+        let Some(acceptors) = self.acceptors_for(row.cell, acceptors) else {
+            return Action::time_out(self.write_quorum().needed(), 0);
+        };
+        self.round = self.round.wrapping_add(1);
+        let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, self.version);
+        let requested_at = self.earliest_requested_at().unwrap_or(self.version.hlc);
+        self.cas = Some(CasRound::send(
+            cx,
+            &mut write,
+            (acceptors, requested_at, self.levels.quorums),
+            record,
+            row,
+            reply,
+        ));
+        (self.phase, self.write_round) = (RmwPhase::AwaitingCas, Some(write));
+        self.advance(cx)
+    }
+
+    /// Handles a replica whose collection is large and not in memory. Retries with a projection of the
+    /// accessed elements, or with the whole key if replicas differ outside the projection.
+    fn change_projection(&self, cx: &Context<'_>) -> Action {
+        match cx.key.projection {
+            Projection::WholeIfReady => Action::SetProjection(self.group.element_ids(&self.rmw)),
+            Projection::Elements(_) => Action::SetProjection(None),
+            Projection::Whole => Action::fail(Failure::LargeCollection),
+        }
+    }
+
+    /// Whether the projection in `record` is insufficient: new elements must not be added among expired ones,
+    /// so all of those must be deleted.
+    fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
+        record.has_implicitly_deleted_rows(cx.now.wall)
+            && matches!(cx.key.projection, Projection::Elements(_))
+            && self.rmw.as_rmw().value_len() > 0
+    }
+
+    /// Whether this worker was paused for so long that a forwarder has timed out.
+    fn has_forwarder_timed_out(&self, cx: &Context<'_>) -> bool {
+        self.forwarders().any(|forwarder| forwarder.deadline < cx.now.wall) && self.was_paused(cx)
+    }
+
+    /// Whether this worker was paused since the read began, so that another node may have acted as primary
+    /// meanwhile.
+    fn was_paused(&self, cx: &Context<'_>) -> bool {
+        cx.env.has_paused_since(self.read_started_at, cx.now.mono)
+    }
+
+    /// Fails the operation before it has had any effect.
+    fn reject(&self) -> Action {
+        Action::fail(Failure::Unavailable { needed: self.write_quorum().needed(), alive: 0 })
+    }
+
+    /// Computes the reply and the new row from `record`.
+    fn apply(&mut self, cx: &Context<'_>, record: &Record) -> Result<RmwEffect, RmwError> {
+        let (now, config) = (cx.now.wall, &cx.env.config);
+        let actor = match self.rmw {
+            RmwBuf::Collection(_) => cx.env.writer_id(cx.key.slot()),
+            // An in-doubt proposal may be stored only on other replicas. The writer ID then changes, so that
+            // the next increment does not overwrite it.
+            RmwBuf::Add(_) if self.acceptors.is_some() => cx.env.writer_id(cx.key.slot()).wrapping_add(2),
+            _ => config.actor.current(),
+        };
+        let effect = if self.group.is_empty() {
+            rmw::apply(&self.rmw.as_rmw(), record, now, actor)?
+        } else {
+            self.group.apply(&self.rmw, record, now, actor)
+        };
+        effect.checked(cx.key)
+    }
+
+    /// Continues once the local record has been read.
+    fn on_local_record(&mut self, cx: &mut Context<'_>, record: Record) -> Action {
+        if let Some(acceptors) = self.acceptors {
+            return self.send_cas(cx, acceptors, &record);
+        }
+        self.base_record = record;
+        self.read(cx)
+    }
+
+    /// Continues without this node's vote, because it may have lost rows of the key, including its own cells.
+    /// A quorum of the other replicas covers every acknowledged write.
+    fn abstain(&mut self, cx: &mut Context<'_>) -> Action {
+        self.levels.read = self.levels.read.max(Consistency::Quorum);
+        self.is_abstaining = true;
+        if self.acceptors.is_some() {
+            self.acceptors = Acceptors::without(&self.replicas, cx.env.config.node);
+            if self.acceptors.is_none() {
+                return self.reject();
+            }
+        }
+        self.read(cx)
+    }
+
+    /// The contacts for a read, including hint holders.
+    fn with_hint_holders(&self, cx: &Context<'_>) -> Replicas {
+        let mut replicas = self.replicas;
+        cx.env.add_hint_holders(&mut replicas, cx.key, self.levels.quorums);
+        replicas
+    }
+
+    fn read(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.acceptors.is_some() {
+            // The CAS detects concurrent writes, and the read may wait for a transaction that needs this
+            // lock.
+            self.unlock(cx);
+        }
+        self.read_started_at = cx.now.mono;
+        self.round = self.round.wrapping_add(1);
+        let quorum = self.replicas.quorum(self.levels.read);
+        let needs_value = self.rmw.as_rmw().needs_value();
+        let mode = if needs_value { ReadMode::Record } else { ReadMode::Versions };
+        let mut read = ReadRound::new(
+            cx,
+            self.with_hint_holders(cx),
+            (self.levels.read_level(), quorum),
+            self.round,
+            mode,
+        );
+        read.send_initial_requests(cx);
+        self.end_cas(cx);
+        (self.phase, self.write_round) = (RmwPhase::ReadingQuorum(Box::new(read)), None);
+        self.advance(cx)
+    }
+
+    /// Continues after the quorum read: computes the result from `record`, then replies, writes the row, or
+    /// retries the CAS.
+    fn write(&mut self, cx: &mut Context<'_>, record: &Record) -> Action {
+        if self.was_paused(cx) {
+            return if self.has_forwarder_timed_out(cx) { self.reject() } else { self.read(cx) };
+        }
+        if let Some(rejection) = self.check_failover(cx, record) {
+            return rejection;
+        }
+        if self.needs_whole_key(cx, record) {
+            return Action::SetProjection(None);
+        }
+        // The read may have skipped fallbacks, and this node may be one.
+        let record = &record.merge(&self.base_record);
+        let (effect, version) = match self.effect(cx, record) {
+            Err(rejection) => return Action::Finish(Outcome::Rejected(rejection)),
+            Ok(effect) => effect,
+        };
+        if let Some(sibling_alert) = effect.sibling_alert {
+            cx.env.statistics.count_sibling_alert(sibling_alert);
+            cx.shell.report_siblings(cx.key, sibling_alert);
+        }
+        let Some(row) = effect.row else { return Action::Finish(Outcome::Modified(effect.reply)) };
+        if self.acceptors.is_some() {
+            self.newest_read = Some(record.newest_version());
+            if self.is_abstaining {
+                self.base_record = record.clone();
+            }
+            return self.lock(cx);
+        }
+        self.round = self.round.wrapping_add(1);
+        if let NewBody::Value(value, _) = &row.body {
+            cx.shell.share_buffer(value);
+        }
+        let row = row.row(cx.key, version);
+        let mut write = WriteRound::new(self.replicas, self.write_quorum(), self.round, version);
+        if self.rmw.writes_own_cell() {
+            // The next update of this node's cell starts from the local copy, so that copy must be the
+            // newest.
+            write.required_local = self.replicas.index_of(cx.env.config.node);
+        }
+        write.send(cx, &row);
+        (self.phase, self.write_round) = (RmwPhase::Writing(effect.reply), Some(write));
+        self.advance(cx)
+    }
+
+    /// Computes the reply, the new row and its version from `record`.
+    fn effect(&mut self, cx: &mut Context<'_>, record: &Record) -> Result<(RmwEffect, Version), RmwError> {
+        if !self.rmw.as_rmw().has_context() {
+            let effect = self.apply(cx, record)?;
+            return Ok((effect, cx.env.stamp_after(cx.now, record.newest_version())));
+        }
+        let (rmw, actor) = (self.rmw.as_rmw(), cx.env.config.actor.current());
+        // A timestamp from a node with a wrong clock is rejected in a client's context, just as in that
+        // node's own messages.
+        let context = rmw::newest_version_in_context(&rmw, &Record::ABSENT)?.hlc;
+        if context > cx.env.clock.now() && cx.env.clock.observe(context, cx.now.wall).is_err() {
+            return Err(RmwError::ContextAhead);
+        }
+        let seen = rmw::newest_version_in_context(&rmw, record)?;
+        let version = cx.env.stamp_after(cx.now, seen);
+        let dot = Dot { event: version.hlc.0, actor };
+        Ok((rmw::apply_in_context(&rmw, record, cx.now.wall, dot)?.checked(cx.key)?, version))
+    }
+
+    /// Advances as far as the replies allow.
+    fn advance(&mut self, cx: &mut Context<'_>) -> Action {
+        match (&mut self.phase, &mut self.write_round) {
+            (RmwPhase::AwaitingCas, Some(write)) => {
+                let Some(cas) = &self.cas else { return Action::Wait };
+                match cas.progress(write) {
+                    CasProgress::Pending => Action::Wait,
+                    CasProgress::Done => Action::Finish(Outcome::Modified(cas.reply.clone())),
+                    CasProgress::InDoubt => {
+                        let timeout = write.give_up();
+                        if self.may_resolve() { self.resolve(cx) } else { timeout }
+                    }
+                    CasProgress::Blocked => Action::fail(Failure::InDoubt),
+                    CasProgress::Rejected => {
+                        if self.forwarders().any(|forwarder| !cx.env.is_alive(forwarder.node)) {
+                            // The forwarder has stopped waiting, and may have failed over to another replica.
+                            return self.reject();
+                        }
+                        cx.env.statistics.conflict_retries += 1;
+                        self.read(cx)
+                    }
+                }
+            }
+            (RmwPhase::ReadingQuorum(read), _) => {
+                let result = read.advance(cx);
+                self.round = read.round;
+                match result {
+                    None => Action::Wait,
+                    Some(Err(Failure::LargeCollection)) => self.change_projection(cx),
+                    Some(Err(failure)) => Action::fail(failure),
+                    Some(Ok(record)) => self.write(cx, &record),
+                }
+            }
+            (RmwPhase::Resolving(read), _) => {
+                let result = read.advance(cx);
+                self.round = read.round;
+                result.map_or(Action::Wait, |result| self.propose_again(cx, result.ok().as_ref()))
+            }
+            (RmwPhase::Writing(reply), Some(write)) => match write.status() {
+                QuorumStatus::Pending => Action::Wait,
+                QuorumStatus::Lost => write.give_up(),
+                QuorumStatus::Met => Action::Finish(Outcome::Modified(reply.clone())),
+            },
+            _ => Action::Wait,
+        }
+    }
+
+    fn is_storing(&self) -> bool {
+        self.write_round.as_ref().is_some_and(WriteRound::is_storing)
+    }
+
+    /// If `action` finishes the operation, moves it to background completion while the local commit or, after
+    /// a successful write, an acknowledgment is outstanding.
+    fn conclude(&mut self, cx: &mut Context<'_>, action: Action) -> Action {
+        let Action::Finish(mut outcome) = action else { return action };
+        if let (Outcome::Failed(_), Some(_)) = (&outcome, self.failed_over) {
+            // The previous primary may have applied the RMW.
+            outcome = Outcome::Failed(Failure::Timeout { needed: self.write_quorum().needed(), acked: 0 });
+        }
+        if let (Outcome::Failed(_), Some(_)) = (&outcome, &self.cas) {
+            cx.shell.mark_in_doubt(cx.key, self.version);
+            if self.rmw.writes_own_cell() {
+                cx.env.rotate_writer_id();
+            }
+        }
+        // The row is written even if the first member of a group fails.
+        let is_done = matches!(outcome, Outcome::Modified(_));
+        if !self.group.is_empty() {
+            outcome = self.group.end(cx, &outcome);
+        }
+        let awaits_acks = is_done && self.write_round.as_ref().is_some_and(|write| !write.has_all_replies());
+        if awaits_acks || self.is_storing() {
+            self.phase = RmwPhase::Background { is_overdue: !awaits_acks };
+            return Action::Background(Some(outcome));
+        }
+        Action::Finish(outcome)
+    }
+
+    fn end_cas(&mut self, cx: &mut Context<'_>) {
+        if let (Some(mut cas), Some(write)) = (self.cas.take(), &self.write_round) {
+            cas.send_decision(cx, write);
+        }
+    }
+}

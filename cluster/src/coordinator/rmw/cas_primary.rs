@@ -1,0 +1,294 @@
+//! The primary's side of the compare-and-set (CAS) that serializes read-modify-writes (RMWs), even if several
+//! nodes act as primary.
+//!
+//! The primary computes the row from its local record and proposes it to the other replicas. A replica with
+//! the same record [accepts](crate::coordinator::cas_replica) it. The row is decided once a majority, including
+//! the primary, has accepted it: that majority intersects the quorum of every other acknowledged write of the
+//! key. Only then does the primary store the row and send it to the replicas that reported a conflict.
+//!
+//! - **With three replicas, any one acceptor completes the majority.** It stores the row immediately, so the
+//!   CAS takes a single round.
+//! - **If several acceptors are needed**, with more replicas or during a ring transition, the CAS is a
+//!   two-phase commit. The acceptors prepare the row, and store it in a second round once a majority has
+//!   prepared. If an acceptor has dropped the row by then, the client learns that the outcome is unknown.
+//!
+//! If too few replicas accept, no replica has stored the row. The primary then unlocks the key, performs a
+//! normal read, whose read repair makes the replicas converge, and retries.
+//!
+//! A blind write that the primary has missed may have an older version than the row. Every replica in the
+//! majority reports that to the write's coordinator ([`Message::Superseded`]), which resends the write with a
+//! new version.
+
+use gyre_storage::{Hlc, Record, Version};
+
+use super::{Context, Replicas, WriteRound};
+use crate::coordinator::operation::{Content, Response};
+use crate::level::{Consistency, Quorum, QuorumStatus, Quorums};
+use crate::message::{CasMode, Levels, Message, Reason, RequestId};
+use crate::node::NodeId;
+use crate::ring::bit;
+use crate::rmw::{NewBody, NewRow, RmwReply};
+
+/// The replicas that are asked to accept a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Acceptors {
+    /// A mask of replica indexes; 0 if the primary decides alone.
+    mask: u8,
+    /// Whether two phases are needed, because no single acceptor forms a majority with the primary.
+    is_two_phase: bool,
+    /// Whether the primary counts toward the majority.
+    primary_votes: bool,
+}
+
+impl Acceptors {
+    /// The acceptors among `replicas` for the primary `primary`. Returns `None` if too few owners are alive, or
+    /// if `levels` require less than a majority.
+    pub(super) fn of(replicas: &Replicas, primary: NodeId, levels: Levels) -> Option<Acceptors> {
+        if levels.read.min(levels.write) < Consistency::Quorum {
+            return None;
+        }
+        let (local, majority) = (replicas.owner_index_of(primary)?, replicas.quorum(Consistency::Quorum));
+        let others = replicas.live_owners() & !bit(local);
+        let owners = (0..replicas.len()).map(bit).filter(|replica_bit| others & replica_bit != 0);
+        let deciding = owners
+            .filter(|replica_bit| majority.is_met_with(bit(local) | replica_bit))
+            .fold(0, |mask, replica_bit| mask | replica_bit);
+        match () {
+            () if majority.is_met_with(bit(local)) => {
+                Some(Acceptors { mask: 0, is_two_phase: false, primary_votes: true })
+            }
+            () if deciding != 0 => {
+                Some(Acceptors { mask: deciding, is_two_phase: false, primary_votes: true })
+            }
+            () if majority.is_met_with(bit(local) | others) => {
+                Some(Acceptors { mask: others, is_two_phase: true, primary_votes: true })
+            }
+            () => None,
+        }
+    }
+
+    /// The acceptors among `replicas` for a primary `primary` that has no vote. Returns `None` if they are not a
+    /// majority.
+    pub(super) fn without(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
+        let mask = replicas.live_owners() & !replicas.index_of(primary).map_or(0, bit);
+        let is_majority = replicas.quorum(Consistency::Quorum).is_met_with(mask);
+        is_majority.then_some(Acceptors { mask, is_two_phase: true, primary_votes: false })
+    }
+
+    /// These acceptors without the replica at `index`, if a single one of the rest still decides.
+    pub(super) fn except(self, index: usize) -> Option<Acceptors> {
+        let mask = self.mask & !bit(index);
+        (mask != 0 && !self.is_two_phase).then_some(Acceptors { mask, ..self })
+    }
+
+    /// Whether the primary decides alone.
+    pub(super) fn is_empty(self) -> bool {
+        self.mask == 0
+    }
+}
+
+/// A row that is proposed, or decided but not yet acknowledged by all replicas.
+#[derive(Debug)]
+pub(super) struct CasRound {
+    row: NewRow,
+    version: Version,
+    pub(super) reply: RmwReply,
+    /// The fields of the same names in [`Message::Cas`].
+    requested_at: Hlc,
+    expected_digest: u64,
+    quorums: Quorums,
+    /// Masks of the replicas that were asked to accept, and of those that reported a conflict.
+    requested: u8,
+    conflicted: u8,
+    /// The mask of the replicas on which a transaction on the key is in doubt.
+    blocked: u8,
+    /// The primary's bit in these masks; 0 if it has no vote.
+    primary_bit: u8,
+    /// The index of each replica that has prepared the row, and that replica's ID for it.
+    prepared: Vec<(usize, RequestId)>,
+    /// Tracks the majority of replicas that have accepted and stored the row.
+    accepted: Quorum,
+    /// Whether acceptors only prepare the row until it is decided.
+    is_two_phase: bool,
+    is_decided: bool,
+    /// Whether an acceptor may have stored the row without acknowledging it.
+    is_in_doubt: bool,
+}
+
+/// The state of a proposal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CasProgress {
+    Pending,
+    /// The row is decided and the write level is met, so the reply can be sent.
+    Done,
+    /// No replica has stored the row, and none will.
+    Rejected,
+    /// Like `Rejected`, and no retry can succeed until a transaction on the key is decided.
+    Blocked,
+    /// The outcome is unknown: the row may be stored, but too few replicas have acknowledged it.
+    InDoubt,
+}
+
+impl CasRound {
+    /// Proposes `row`, computed from `record`, to the `acceptors`. `requested_at` is the time at which the RMW
+    /// was requested.
+    pub(super) fn send(
+        cx: &mut Context<'_>,
+        write: &mut WriteRound,
+        (acceptors, requested_at, quorums): (Acceptors, Hlc, Quorums),
+        record: &Record,
+        row: NewRow,
+        reply: RmwReply,
+    ) -> CasRound {
+        let mut cas = CasRound {
+            row,
+            version: write.version,
+            reply,
+            requested_at,
+            expected_digest: record.digest(),
+            quorums,
+            requested: 0,
+            conflicted: 0,
+            blocked: 0,
+            primary_bit: write
+                .replicas
+                .index_of(cx.env.config.node)
+                .filter(|_| acceptors.primary_votes)
+                .map_or(0, bit),
+            prepared: Vec::new(),
+            accepted: write.replicas.quorum(Consistency::Quorum),
+            is_two_phase: acceptors.is_two_phase,
+            is_decided: false,
+            is_in_doubt: false,
+        };
+        let mode = if acceptors.is_two_phase { CasMode::Prepare } else { CasMode::Store };
+        cas.send_to(cx, write, acceptors.mask, mode);
+        if acceptors.is_empty() {
+            cas.decide(cx, write);
+        }
+        cas
+    }
+
+    /// Sends the CAS request to the replicas in the mask `acceptors`.
+    fn send_to(&mut self, cx: &mut Context<'_>, write: &WriteRound, acceptors: u8, mode: CasMode) {
+        if let NewBody::Value(value, _) = &self.row.body {
+            cx.shell.share_buffer(value);
+        }
+        let CasRound { requested_at, expected_digest, quorums, .. } = *self;
+        let (request, row) = (write.request(cx), self.row.row(cx.key, self.version));
+        for (index, node) in write.replicas.iter().filter(|(index, _)| acceptors & bit(*index) != 0) {
+            if cx.send(node, &Message::Cas { request, requested_at, expected_digest, mode, quorums, row }) {
+                self.requested |= bit(index);
+            }
+        }
+    }
+
+    /// Whether the row is undecided, and an acceptor that could decide it has reported a conflict.
+    pub(super) fn may_repeat(&self) -> bool {
+        !self.is_decided && !self.is_two_phase && self.conflicted != 0
+    }
+
+    /// Whether `record` is the one from which the row was computed, or has the row as its newest.
+    pub(super) fn applies_to(&self, record: &Record) -> bool {
+        record.digest() == self.expected_digest || record.newest_version() == self.version
+    }
+
+    /// Proposes the row again, in the new round `write`, to the acceptors that have reported a conflict.
+    pub(super) fn repeat(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
+        assert!(self.may_repeat() && self.is_in_doubt, "only a CAS with an unknown outcome is repeated");
+        let acceptors = std::mem::take(&mut self.conflicted);
+        (self.requested, self.accepted) = (0, self.accepted.without_replies());
+        self.send_to(cx, write, acceptors, CasMode::Resolve);
+    }
+
+    /// Handles a response that `write` has already processed.
+    pub(super) fn on_response(&mut self, cx: &mut Context<'_>, write: &mut WriteRound, response: &Response) {
+        let position = write.replicas.index_of(response.from).filter(|_| write.matches_response(response));
+        let Some(index) = position.filter(|&index| self.requested & bit(index) != 0) else { return };
+        let has_accepted = self.conflicted & bit(index) == 0;
+        match response.content {
+            Content::CasPrepared(prepared_id) => {
+                self.prepared.push((index, prepared_id));
+                if self.is_decided {
+                    self.send_decision(cx, write);
+                }
+            }
+            Content::Applied | Content::Superseded { .. } if has_accepted => self.accepted.ack(index),
+            Content::Conflict => {
+                self.conflicted |= bit(index);
+                self.accepted.fail(index);
+                if self.is_decided {
+                    write.send_to(cx, &self.row.row(cx.key, self.version), bit(index));
+                }
+            }
+            Content::Failed(_) | Content::PeerLost if has_accepted && !self.accepted.has_acked(index) => {
+                self.accepted.fail(index);
+                let is_outcome_unknown =
+                    matches!(response.content, Content::Failed(Reason::Storage) | Content::PeerLost);
+                self.is_in_doubt |= is_outcome_unknown && !self.is_two_phase;
+                if matches!(response.content, Content::Failed(Reason::InDoubt)) {
+                    self.blocked |= bit(index);
+                }
+                self.prepared.retain(|(position, _)| *position != index);
+            }
+            _ => {}
+        }
+        if !self.is_decided && self.accepted.is_met_with(self.primary_bit | self.prepared_mask()) {
+            self.decide(cx, write);
+        }
+    }
+
+    fn prepared_mask(&self) -> u8 {
+        self.prepared.iter().fold(0, |mask, (index, _)| mask | bit(*index))
+    }
+
+    /// Commits the row: stores it locally, on the prepared acceptors, and on the replicas that reported a
+    /// conflict or were not asked.
+    fn decide(&mut self, cx: &mut Context<'_>, write: &mut WriteRound) {
+        self.is_decided = true;
+        write.required_local = write.replicas.index_of(cx.env.config.node);
+        write
+            .required_local
+            .into_iter()
+            .filter(|&local| self.primary_bit == bit(local))
+            .for_each(|local| self.accepted.ack(local));
+        self.send_decision(cx, write);
+        write.send_to(cx, &self.row.row(cx.key, self.version), !self.requested | self.conflicted);
+    }
+
+    /// Sends the decision to the prepared acceptors. A row that is still undecided when the attempt ends is
+    /// aborted.
+    pub(super) fn send_decision(&mut self, cx: &mut Context<'_>, write: &WriteRound) {
+        for (index, prepared_id) in std::mem::take(&mut self.prepared) {
+            let (request, is_commit) = (write.request(cx), self.is_decided);
+            let is_sent = cx.send(
+                write.replicas.contact(index),
+                &Message::CasDecision { request, prepared_id, is_commit },
+            );
+            if !is_sent {
+                self.accepted.fail(index);
+            }
+        }
+    }
+
+    pub(super) fn progress(&self, write: &WriteRound) -> CasProgress {
+        if self.is_decided {
+            return match (self.accepted.status(), write.status()) {
+                (QuorumStatus::Lost, _) | (_, QuorumStatus::Lost) => CasProgress::InDoubt,
+                (QuorumStatus::Met, QuorumStatus::Met) => CasProgress::Done,
+                _ => CasProgress::Pending,
+            };
+        }
+        let unanswered = self.requested & self.accepted.pending() & !self.prepared_mask();
+        match () {
+            () if unanswered != 0 => CasProgress::Pending,
+            () if self.is_in_doubt => CasProgress::InDoubt,
+            () if self.blocked != 0
+                && !self.accepted.is_met_with(self.primary_bit | self.requested & !self.blocked) =>
+            {
+                CasProgress::Blocked
+            }
+            () => CasProgress::Rejected,
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Dispatches responses and timer events to the current phase of a read-modify-write.
+
+use super::{RmwOp, RmwPhase};
+use crate::coordinator::context::Context;
+use crate::coordinator::operation::{Action, Content, Operation, Response};
+use crate::coordinator::write::WriteRound;
+use crate::message::{Message, Reason, RequestId};
+
+impl Operation for RmwOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        let quorum = self.replicas.quorum(self.levels.read.max(self.levels.write));
+        let premature = || cx.env.premature_fallback(&self.replicas, self.levels, cx.now.mono);
+        let error = cx.env.admission_error(&self.replicas, quorum);
+        if let Some(failure) = error.or_else(|| premature().filter(|_| self.rmw.uses_cas())) {
+            return self.conclude(cx, Action::fail(failure));
+        }
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
+        self.read_started_at = cx.now.mono;
+        let action = self.lock(cx);
+        self.conclude(cx, action)
+    }
+
+    fn on_response(&mut self, cx: &mut Context<'_>, response: Response) -> Action {
+        if let Some(write) = &mut self.write_round {
+            write.on_response(&response);
+            if let Some(cas) = &mut self.cas {
+                cas.on_response(cx, write, &response);
+            }
+        }
+        if let Content::CasPrepared(prepared_id) = response.content
+            && response.round != self.round
+        {
+            // The operation has moved on without this replica, so abort its prepared row.
+            cx.send(
+                response.from,
+                &Message::CasDecision { request: RequestId::NONE, prepared_id, is_commit: false },
+            );
+        }
+        let is_local = response.round == self.round && cx.is_self(response.from);
+        let action = match (&mut self.phase, response.content) {
+            (RmwPhase::Background { .. }, _) => return self.advance_background(cx),
+            (RmwPhase::Queueing, Content::Locked) => self.reached_front(cx),
+            (RmwPhase::Locking, Content::Locked) => self.locked(cx),
+            (RmwPhase::ReadingLocal, Content::Found(record) | Content::Versions(record)) if is_local => {
+                self.on_local_record(cx, record)
+            }
+            (RmwPhase::ReadingLocal, Content::Failed(Reason::LargeCollection)) if is_local => {
+                self.change_projection(cx)
+            }
+            (RmwPhase::ReadingLocal, Content::Failed(_)) if is_local => self.abstain(cx),
+            (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read), content) => {
+                read.receive(cx, Response { content, ..response });
+                self.advance(cx)
+            }
+            _ => self.advance(cx),
+        };
+        self.conclude(cx, action)
+    }
+
+    fn on_projection_changed(&mut self, cx: &mut Context<'_>) -> Action {
+        let action = if self.is_locked { self.locked(cx) } else { self.lock(cx) };
+        self.conclude(cx, action)
+    }
+
+    fn on_slow(&mut self, cx: &mut Context<'_>) -> Action {
+        let (RmwPhase::ReadingQuorum(read) | RmwPhase::Resolving(read)) = &mut self.phase else {
+            return Action::Wait;
+        };
+        read.hedge(cx);
+        let action = self.advance(cx);
+        self.conclude(cx, action)
+    }
+
+    fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
+        let read = match &mut self.phase {
+            RmwPhase::Background { is_overdue } => {
+                *is_overdue = true;
+                return self.advance_background(cx);
+            }
+            RmwPhase::ReadingQuorum(read) => Some(&**read),
+            _ => None,
+        };
+        let action = match (read, &self.write_round) {
+            (Some(read), _) => Action::fail(read.timeout()),
+            (None, Some(write)) => write.give_up(),
+            (None, None) => Action::time_out(self.write_quorum().needed(), 0),
+        };
+        self.conclude(cx, action)
+    }
+
+    fn advance_background(&mut self, cx: &mut Context<'_>) -> Action {
+        if self.is_storing() {
+            return Action::Wait;
+        }
+        // Lock waiters need not wait for the acknowledgments.
+        self.release(cx);
+        let is_overdue = matches!(self.phase, RmwPhase::Background { is_overdue: true });
+        let has_all_replies = self.write_round.as_ref().is_none_or(WriteRound::has_all_replies);
+        if is_overdue || has_all_replies { Action::Remove } else { Action::Wait }
+    }
+
+    fn clean_up(&mut self, cx: &mut Context<'_>) {
+        self.end_cas(cx);
+        if let Some(write) = &self.write_round {
+            write.store_missing_hints(cx);
+        }
+        self.close_group(cx);
+        self.release(cx);
+    }
+}

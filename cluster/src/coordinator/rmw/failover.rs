@@ -1,0 +1,72 @@
+//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See `primary` for
+//! the protocol.
+
+use gyre_storage::{Cell, Hlc, Record};
+
+use super::RmwOp;
+use super::cas_primary::Acceptors;
+use crate::coordinator::context::Context;
+use crate::coordinator::forward::Forwarder;
+use crate::coordinator::operation::Action;
+use crate::coordinator::primary::Failover;
+use crate::message::Message;
+use crate::outcome::Failure;
+
+impl RmwOp {
+    /// Fences the previous primary, so that no replica accepts its row from now on. Links deliver messages in
+    /// order, so the read that follows sees any row that was accepted earlier.
+    pub(super) fn fence_former_primary(&self, cx: &mut Context<'_>) {
+        let Some(Failover { requested_at, .. }) = self.failed_over.filter(|_| self.newest_read.is_none())
+        else {
+            return;
+        };
+        let key_hash = cx.key.hash64();
+        cx.shell.record_failover(key_hash, requested_at);
+        let local = cx.env.config.node;
+        for (_, node) in self.replicas.iter().filter(|&(_, node)| node != local) {
+            cx.send(node, &Message::Failover { key_hash, requested_at });
+        }
+    }
+
+    /// The `acceptors` that may accept a row of `cell`; `None` if repeating the command is unsafe.
+    ///
+    /// The first attempt may be stored on one replica that the new primary has not read. A newer register row
+    /// supersedes it, but element rows are merged, so the command would take effect twice. With three replicas, the
+    /// one that is neither the old nor the new primary proves that there is no such row, by accepting. With more, the
+    /// row may be on the former primary alone.
+    pub(super) fn acceptors_for(&self, cell: Cell, acceptors: Acceptors) -> Option<Acceptors> {
+        let Some(failover) = self.failed_over.filter(|_| cell != Cell::Register) else {
+            return Some(acceptors);
+        };
+        let former =
+            (0..self.replicas.len()).find(|&index| self.replicas.owner(index) == failover.former_primary);
+        acceptors.except(former?).filter(|_| self.replicas.len() == 3)
+    }
+
+    /// Ends the operation if `record` may already contain this RMW, or if the RMW has failed over to another
+    /// replica.
+    pub(super) fn check_failover(&self, cx: &Context<'_>, record: &Record) -> Option<Action> {
+        if self.failed_over.is_some_and(|failover| record.newest_version().hlc > failover.requested_at) {
+            return Some(Action::time_out(self.write_quorum().needed(), 0));
+        }
+        let is_fenced = self.has_failed_over(cx);
+        is_fenced.then(|| Action::fail(Failure::NoPrimary))
+    }
+
+    /// The nodes that forwarded this RMW or another member of its group.
+    pub(super) fn forwarders(&self) -> impl Iterator<Item = Forwarder> {
+        self.forwarder.into_iter().chain(self.group.forwarders())
+    }
+
+    /// When the RMW was forwarded to this node, if this is its first attempt and it may still fail over.
+    pub(super) fn earliest_requested_at(&self) -> Option<Hlc> {
+        let forwarders = self.forwarders().filter(|forwarder| forwarder.may_fail_over);
+        forwarders.map(|forwarder| forwarder.requested_at).min()
+    }
+
+    /// Whether the RMW has failed over to another replica.
+    pub(super) fn has_failed_over(&self, cx: &Context<'_>) -> bool {
+        self.earliest_requested_at()
+            .is_some_and(|requested_at| cx.shell.is_fenced_by_failover(cx.key.hash64(), requested_at))
+    }
+}

@@ -1,0 +1,167 @@
+//! Group commit of the read-modify-writes (RMWs) that wait for the same key.
+//!
+//! While an operation waits for the lock, compatible RMWs on the same key *join* it. Once it holds the lock,
+//! it applies them in order and commits the result as one row in one round. A hot key therefore costs one
+//! commit and one message per event-loop iteration instead of per command, and the waiters need not acquire
+//! the lock one by one.
+
+use gyre_storage::{KeyRef, Projection, Record, UnixMillis};
+
+use super::RmwOp;
+use crate::coordinator::Coordinator;
+use crate::coordinator::context::Context;
+use crate::coordinator::forward::Forwarder;
+use crate::coordinator::operation::{Action, AnyOperation, Operation, Origin, Response};
+use crate::coordinator::primary::Failover;
+use crate::coordinator::replicas::Replicas;
+use crate::coordinator::rmw_buf::RmwBuf;
+use crate::coordinator::shell::{OpId, Shell};
+use crate::message::Levels;
+use crate::outcome::Outcome;
+use crate::rmw::{self, Rmw, RmwEffect, RmwError, RmwReply};
+use crate::time::Now;
+
+/// The maximum number of RMWs in a group, excluding the first.
+const JOINED_MAX: usize = 1_023;
+/// The total size of values at which a group accepts no more members.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The RMWs that have joined an operation.
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    joined: Vec<Joined>,
+    bytes: usize,
+    /// Each member's reply if the commit succeeds, starting with that of the operation itself.
+    replies: Vec<Result<RmwReply, RmwError>>,
+}
+
+#[derive(Debug)]
+struct Joined {
+    op: OpId,
+    rmw: RmwBuf,
+    forwarder: Option<Forwarder>,
+}
+
+/// An RMW that is executed by the operation that it joined.
+#[derive(Debug)]
+pub(crate) struct JoinedOp {
+    needed: usize,
+}
+
+impl Operation for JoinedOp {
+    fn on_response(&mut self, _: &mut Context<'_>, _: Response) -> Action {
+        Action::Wait
+    }
+
+    fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
+        Action::time_out(self.needed, 0)
+    }
+}
+
+impl Coordinator {
+    /// Executes `rmw` with this node as primary, alone or in a group.
+    pub(in crate::coordinator) fn execute_rmw(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        (origin, forwarder, failed_over): (Origin, Option<Forwarder>, Option<Failover>),
+        key: KeyRef<'_>,
+        (rmw, levels, replicas): (&Rmw<'_>, Levels, Replicas),
+    ) {
+        let key = key.with_projection(Projection::WholeIfReady);
+        if let Some(&(_, first)) = self.env.open_groups.find(key.hash64(), |(hash, _)| *hash == key.hash64())
+            && failed_over.is_none()
+            && self.overload_error().is_none()
+            && self.may_join(first, key, (rmw, levels, replicas))
+        {
+            let op = self.operations.next_id();
+            let joined = JoinedOp { needed: replicas.quorum(levels.write).needed() };
+            let deadline = self.env.timers.requests.start(now.mono, op);
+            self.operations.insert(op, key, origin, deadline, AnyOperation::Joined(joined));
+            if let Some(AnyOperation::Rmw(first)) = self.operations.operation(first) {
+                first.group.bytes += rmw.value_len();
+                first.group.joined.push(Joined { op, rmw: RmwBuf::of(rmw), forwarder });
+            }
+            return;
+        }
+        let operation = RmwOp::boxed(rmw, levels, replicas, forwarder, failed_over);
+        self.begin(shell, now, origin, key, operation);
+    }
+
+    fn may_join(
+        &mut self,
+        first: OpId,
+        key: KeyRef<'_>,
+        (rmw, levels, replicas): (&Rmw<'_>, Levels, Replicas),
+    ) -> bool {
+        // Two keys may have the same hash.
+        let is_same_key = self.operations.get(first).is_some_and(|in_flight| in_flight.key.key() == key);
+        let Some(AnyOperation::Rmw(first)) = self.operations.operation(first).filter(|_| is_same_key) else {
+            return false;
+        };
+        let has_capacity = first.group.joined.len() < JOINED_MAX && first.group.bytes < BYTES_MAX;
+        let is_compatible =
+            first.levels == levels && first.replicas == replicas && first.failed_over.is_none();
+        has_capacity && is_compatible && first.rmw.as_rmw().may_be_followed_by(rmw)
+    }
+}
+
+impl Group {
+    pub(super) fn is_empty(&self) -> bool {
+        self.joined.is_empty()
+    }
+
+    pub(super) fn forwarders(&self) -> impl Iterator<Item = Forwarder> {
+        self.joined.iter().filter_map(|joined| joined.forwarder)
+    }
+
+    /// The IDs of all elements that `first` and the other members access; `None` if they need the whole key.
+    pub(super) fn element_ids(&self, first: &RmwBuf) -> Option<Vec<u8>> {
+        let rmws = std::iter::once(first).chain(self.joined.iter().map(|joined| &joined.rmw));
+        let mut element_ids = Vec::new();
+        for rmw in rmws {
+            rmw.as_rmw().element_ids()?.into_iter().for_each(|element_id| element_id.put(&mut element_ids));
+        }
+        Some(element_ids)
+    }
+
+    /// Applies `first` and then the other members to `record`. The reply is the last successful one, which
+    /// for increments is the final sum.
+    pub(super) fn apply(
+        &mut self,
+        first: &RmwBuf,
+        record: &Record,
+        now: UnixMillis,
+        actor: u64,
+    ) -> RmwEffect {
+        let rmws = std::iter::once(first).chain(self.joined.iter().map(|joined| &joined.rmw));
+        let rmws: Vec<Rmw<'_>> = rmws.map(RmwBuf::as_rmw).collect();
+        let (row, replies) = rmw::apply_all(&rmws, record, now, actor);
+        self.replies = replies;
+        let last = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
+        RmwEffect { row, reply: last.cloned().unwrap_or(RmwReply::Nil), sibling_alert: None }
+    }
+
+    /// Distributes the group's `outcome` to the joined members, and returns the outcome of the first member.
+    pub(super) fn end(&mut self, cx: &mut Context<'_>, outcome: &Outcome) -> Outcome {
+        // If other nodes increment concurrently, the sum differs from the expected one.
+        let expected = self.replies.iter().rev().find_map(|reply| reply.as_ref().ok());
+        let offset = match (outcome, expected) {
+            (Outcome::Modified(RmwReply::Integer(sum)), Some(RmwReply::Integer(expected))) => {
+                sum.wrapping_sub(*expected)
+            }
+            _ => 0,
+        };
+        let mut outcomes = std::mem::take(&mut self.replies).into_iter().map(|reply| match reply {
+            _ if !matches!(outcome, Outcome::Modified(_)) => outcome.clone(),
+            Ok(RmwReply::Integer(sum)) => Outcome::Modified(RmwReply::Integer(sum.wrapping_add(offset))),
+            Ok(reply) => Outcome::Modified(reply),
+            Err(error) => Outcome::Rejected(error),
+        });
+        let first = outcomes.next().unwrap_or_else(|| outcome.clone());
+        for joined in std::mem::take(&mut self.joined) {
+            cx.env.group_outcomes.push((joined.op, outcomes.next().unwrap_or_else(|| outcome.clone())));
+        }
+        first
+    }
+}

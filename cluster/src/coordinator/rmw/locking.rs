@@ -1,0 +1,76 @@
+//! How a read-modify-write takes and releases the lock of its key.
+//!
+//! A client may have several increments of one key in flight, and they must take effect in order. An operation releases the key's lock
+//! before it retries, so that lock alone would let later ones overtake it. Increments therefore first pass a queue: a second lock, which
+//! they keep until they end.
+
+use super::{RmwOp, RmwPhase};
+use crate::coordinator::context::Context;
+use crate::coordinator::locks::{LockRequest, LockResult, WaitPolicy};
+use crate::coordinator::operation::Action;
+use crate::coordinator::rmw_buf::RmwBuf;
+
+/// The lock that queues the increments of keys that hash to `key_hash`.
+const fn queue_lock_of(key_hash: u64) -> u64 {
+    key_hash ^ 1
+}
+
+impl RmwOp {
+    fn lock_request(&self, cx: &Context<'_>) -> LockRequest {
+        let index = self.replicas.index_of(cx.env.config.node).unwrap_or(self.replicas.len());
+        LockRequest::for_rmw(cx.env.config.node, index, WaitPolicy::Any)
+    }
+
+    /// Acquires the key's lock, then continues. Other operations may [join](super::group) this one while it
+    /// waits, unless they would bypass the queue of increments.
+    pub(super) fn lock(&mut self, cx: &mut Context<'_>) -> Action {
+        assert!(!self.is_locked, "the operation already holds the key's lock");
+        let (key_hash, lock_request) = (cx.key.hash64(), self.lock_request(cx));
+        if self.is_queue_head {
+            self.phase = RmwPhase::Locking;
+            let is_acquired = cx.shell.lock(key_hash, cx.op, lock_request) == LockResult::Acquired;
+            return if is_acquired { self.locked(cx) } else { Action::Wait };
+        }
+        let is_increment = matches!(self.rmw, RmwBuf::Add(_));
+        self.phase = if is_increment { RmwPhase::Queueing } else { RmwPhase::Locking };
+        let lock = if is_increment { queue_lock_of(key_hash) } else { key_hash };
+        if cx.shell.lock_deferred(lock, cx.op, lock_request) == LockResult::Acquired {
+            return if is_increment { self.reached_front(cx) } else { self.locked(cx) };
+        }
+        let group = cx.env.open_groups.entry(key_hash, |(hash, _)| *hash == key_hash, |(hash, _)| *hash);
+        group.insert((key_hash, cx.op));
+        Action::Wait
+    }
+
+    /// Continues once all earlier increments have ended.
+    pub(super) fn reached_front(&mut self, cx: &mut Context<'_>) -> Action {
+        self.is_queue_head = true;
+        self.lock(cx)
+    }
+
+    /// Closes the group to new members.
+    pub(super) fn close_group(&self, cx: &mut Context<'_>) {
+        let key_hash = cx.key.hash64();
+        if let Ok(entry) = cx.env.open_groups.find_entry(key_hash, |last| *last == (key_hash, cx.op)) {
+            entry.remove();
+        }
+    }
+
+    /// Releases the key's lock, if it is held.
+    pub(super) fn unlock(&mut self, cx: &mut Context<'_>) {
+        if std::mem::take(&mut self.is_locked) {
+            cx.shell.unlock(cx.key.hash64());
+        }
+    }
+
+    /// Releases both locks, and the [reservation](super::resolve).
+    pub(super) fn release(&mut self, cx: &mut Context<'_>) {
+        if std::mem::take(&mut self.is_reserved) {
+            cx.env.config.transactions.release(cx.key.hash64());
+        }
+        self.unlock(cx);
+        if std::mem::take(&mut self.is_queue_head) {
+            cx.shell.unlock(queue_lock_of(cx.key.hash64()));
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Resolves a compare-and-set (CAS) that one acceptor has rejected and the other has not answered.
+//!
+//! The silent acceptor may have stored the row, or may store it when it resumes. If the other two replicas
+//! went on without the row, it would later be merged in front of their newer rows. So, like a Paxos proposer
+//! that adopts a value that may have been chosen, the primary completes this CAS before it allows another:
+//!
+//! 1. It reserves the key, so that it rejects all other writers. Keeping the lock instead could deadlock
+//!    with a transaction that has locked the key on the acceptor.
+//! 2. It reads the key at QUORUM, which waits for intents and repairs an acceptor that is behind.
+//! 3. If the key is unchanged, it proposes the same row again. Otherwise the record either includes the row
+//!    or has been changed by a majority that lacked it, and the client is told that the outcome is unknown.
+
+use gyre_storage::Record;
+
+use super::{RmwOp, RmwPhase};
+use crate::coordinator::context::Context;
+use crate::coordinator::operation::Action;
+use crate::coordinator::read::ReadRound;
+use crate::coordinator::shell::ReadMode;
+use crate::coordinator::write::WriteRound;
+use crate::level::{Consistency, Level};
+
+/// How often a row is proposed again. Two primaries that both reserve a key reject each other every time.
+const RESOLUTIONS_MAX: u8 = 3;
+
+impl RmwOp {
+    /// Whether a CAS whose outcome is unknown can still be decided by an acceptor that has rejected it.
+    pub(super) fn may_resolve(&self) -> bool {
+        self.resolutions < RESOLUTIONS_MAX && self.cas.as_ref().is_some_and(|cas| cas.may_repeat())
+    }
+
+    /// Reserves the key and starts the read.
+    pub(super) fn resolve(&mut self, cx: &mut Context<'_>) -> Action {
+        if !std::mem::replace(&mut self.is_reserved, true) {
+            cx.env.config.transactions.reserve(cx.key.hash64());
+        }
+        self.unlock(cx);
+        self.resolutions += 1;
+        self.round = self.round.wrapping_add(1);
+        let level = Level { consistency: Consistency::Quorum, quorums: self.levels.quorums };
+        let quorum = self.replicas.quorum(level.consistency);
+        let mut read = ReadRound::new(cx, self.replicas, (level, quorum), self.round, ReadMode::Versions);
+        read.send_initial_requests(cx);
+        (self.phase, self.write_round) = (RmwPhase::Resolving(Box::new(read)), None);
+        self.advance(cx)
+    }
+
+    /// Continues after the read, whose result is `record` if it has succeeded.
+    pub(super) fn propose_again(&mut self, cx: &mut Context<'_>, record: Option<&Record>) -> Action {
+        let (quorum, is_abandoned) =
+            (self.write_quorum(), self.has_forwarder_timed_out(cx) || self.has_failed_over(cx));
+        let proposal = self.cas.as_mut().expect("only a proposal is resolved");
+        if is_abandoned || !record.is_some_and(|record| proposal.applies_to(record)) {
+            return Action::time_out(quorum.needed(), 0);
+        }
+        self.round = self.round.wrapping_add(1);
+        let write = WriteRound::new(self.replicas, quorum, self.round, self.version);
+        proposal.repeat(cx, &write);
+        (self.phase, self.write_round) = (RmwPhase::AwaitingCas, Some(write));
+        self.advance(cx)
+    }
+}

@@ -1,0 +1,61 @@
+//! Owned read-modify-writes (RMWs), which outlive the receive buffer.
+
+use gyre_storage::KeyRef;
+
+use crate::rmw::Rmw;
+
+/// The placeholder key of operations that have none.
+pub(crate) const NO_KEY: KeyRef<'static> = KeyRef::at(0, b"", 0);
+
+/// The encoded size of most RMWs, excluding their value.
+const FIELDS_BYTES: usize = 16;
+
+/// An owned RMW. Increments need no allocation.
+#[derive(Debug)]
+pub(crate) enum RmwBuf {
+    Add(i64),
+    WithContext(Vec<u8>),
+    Collection(Vec<u8>),
+    Other(Vec<u8>),
+}
+
+impl RmwBuf {
+    pub(crate) fn of(rmw: &Rmw<'_>) -> RmwBuf {
+        if let Rmw::Add { delta } = *rmw {
+            return RmwBuf::Add(delta);
+        }
+        let mut encoded = Vec::with_capacity(FIELDS_BYTES + rmw.value_len());
+        rmw.encode(&mut encoded);
+        match rmw {
+            Rmw::Collection { .. } => RmwBuf::Collection(encoded),
+            _ if rmw.has_context() => RmwBuf::WithContext(encoded),
+            _ => RmwBuf::Other(encoded),
+        }
+    }
+
+    pub(crate) fn as_rmw(&self) -> Rmw<'_> {
+        match self {
+            RmwBuf::Add(delta) => Rmw::Add { delta: *delta },
+            RmwBuf::WithContext(encoded) | RmwBuf::Collection(encoded) | RmwBuf::Other(encoded) => {
+                Rmw::decode(encoded).expect("the buffer holds a valid encoded RMW")
+            }
+        }
+    }
+
+    /// Whether the RMW may write a single-writer cell, which this node computes from its local record. Lists
+    /// also have such cells.
+    pub(crate) fn writes_own_cell(&self) -> bool {
+        !matches!(self, RmwBuf::Other(_))
+    }
+
+    /// Whether the row is committed by compare-and-set.
+    pub(crate) fn uses_cas(&self) -> bool {
+        !matches!(self, RmwBuf::WithContext(_))
+    }
+
+    /// Whether another replica may retry the RMW if its primary becomes unresponsive. An increment must never
+    /// count twice.
+    pub(crate) fn may_fail_over(&self) -> bool {
+        matches!(self, RmwBuf::Collection(_) | RmwBuf::Other(_))
+    }
+}

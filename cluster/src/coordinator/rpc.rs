@@ -1,0 +1,114 @@
+//! RPCs that the shells of other nodes handle: pub/sub requests ([`crate::pubsub`]) and forwarded
+//! transactions.
+
+use gyre_storage::KeyRef;
+
+use super::Coordinator;
+use super::context::Context;
+use super::operation::{Action, AnyOperation, Content, Operation, Origin, Response};
+use super::rmw_buf::NO_KEY;
+use super::shell::{Shell, Tag};
+use crate::level::{Consistency, Quorums};
+use crate::message::Message;
+use crate::node::NodeId;
+use crate::outcome::Outcome;
+use crate::time::Now;
+
+impl Coordinator {
+    /// Sends the request `payload` to each of `nodes`. Ends in [`Outcome::RpcReplies`], with the replies of the live
+    /// nodes that respond in time.
+    pub fn send_rpc(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        nodes: Vec<NodeId>,
+        payload: Vec<u8>,
+    ) {
+        self.begin_rpc(
+            shell,
+            now,
+            tag,
+            RpcOp { payload, is_transaction: false, awaited: nodes, replies: Vec::new() },
+        );
+    }
+
+    /// Runs `commands` as one transaction on `node`. Ends like [`send_rpc`](Coordinator::send_rpc). Without a reply,
+    /// the outcome is unknown.
+    pub fn run_transaction_on(
+        &mut self,
+        shell: &mut dyn Shell,
+        now: Now,
+        tag: Tag,
+        node: NodeId,
+        commands: Vec<u8>,
+    ) {
+        let rpc = RpcOp { payload: commands, is_transaction: true, awaited: vec![node], replies: Vec::new() };
+        self.begin_rpc(shell, now, tag, rpc);
+    }
+
+    fn begin_rpc(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, rpc: RpcOp) {
+        let origin = Origin::admin(tag, Consistency::One);
+        self.begin(shell, now, origin, NO_KEY, AnyOperation::Rpc(Box::new(rpc)));
+    }
+
+    /// The node that runs transactions whose first key is `key`: the key's primary. Returns `None` if no
+    /// candidate is alive.
+    pub fn primary_of(&self, key: KeyRef<'_>, quorums: Quorums) -> Option<NodeId> {
+        self.env.replicas(key, quorums).primary_candidates().next()
+    }
+
+    /// The writer ID under which this node modifies the collection at `key`.
+    pub fn writer_id(&self, key: KeyRef<'_>) -> u64 {
+        self.env.writer_id(key.slot())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct RpcOp {
+    payload: Vec<u8>,
+    /// Whether the request is a transaction.
+    is_transaction: bool,
+    awaited: Vec<NodeId>,
+    replies: Vec<(NodeId, Vec<u8>)>,
+}
+
+impl RpcOp {
+    fn advance(&mut self) -> Action {
+        if !self.awaited.is_empty() {
+            return Action::Wait;
+        }
+        Action::Finish(Outcome::RpcReplies(std::mem::take(&mut self.replies)))
+    }
+}
+
+impl Operation for RpcOp {
+    fn start(&mut self, cx: &mut Context<'_>) -> Action {
+        cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
+        let (payload, request) = (std::mem::take(&mut self.payload), cx.op.request(0));
+        let bytes = &payload[..];
+        let message = if self.is_transaction {
+            Message::RunTransaction { request, bytes }
+        } else {
+            Message::PubSub { request, bytes }
+        };
+        self.awaited.retain(|node| cx.send(*node, &message));
+        self.advance()
+    }
+
+    fn on_response(&mut self, _: &mut Context<'_>, response: Response) -> Action {
+        if let Some(at) = self.awaited.iter().position(|node| *node == response.from) {
+            self.awaited.swap_remove(at);
+            if let Content::RpcReply(reply) = response.content {
+                self.replies.push((response.from, reply));
+            }
+        }
+        self.advance()
+    }
+
+    /// Ends with the replies received so far.
+    fn on_deadline(&mut self, _: &mut Context<'_>) -> Action {
+        self.awaited.clear();
+        self.advance()
+    }
+}

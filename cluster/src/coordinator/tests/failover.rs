@@ -1,0 +1,211 @@
+//! Primary failover: read-modify-writes (RMWs) whose first primary rejects them, stops, or becomes
+//! unresponsive.
+
+use std::time::Duration;
+
+use gyre_storage::{Body, Hlc, KeyRef, Record, Row, Version};
+
+use super::rmw::SET_NX;
+use super::{FORWARDED, Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, value};
+use crate::level::Consistency;
+use crate::message::{CasMode, Message, Reason, RequestId};
+use crate::node::NodeId;
+use crate::outcome::{Failure, Outcome};
+use crate::rmw::{Rmw, RmwReply, put_command};
+
+const ADD: Rmw<'static> = Rmw::Add { delta: 1 };
+const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
+
+/// Four nodes. Node 1 is not a replica of the key; node 2 is its primary, and node 3 is next.
+fn harness() -> Harness {
+    Harness::with(4, |replicas| replicas[..2] == [NodeId(2), NodeId(3)] && !replicas.contains(&NodeId(1)))
+}
+
+/// `None` unless an RMW was forwarded to `node`; otherwise whether a previous primary may have applied it.
+fn is_failover(harness: &Harness, node: u64) -> Option<bool> {
+    match harness.requests(node)[..] {
+        [(_, Message::Rmw { former_primary, .. })] => Some(former_primary.is_some()),
+        _ => None,
+    }
+}
+
+fn reject(harness: &mut Harness, node: u64) {
+    harness.reply(node, |_, request| Message::Failed { request, reason: Reason::NotReplica });
+}
+
+#[test]
+fn if_the_first_replica_declines_the_second_becomes_primary() {
+    for rmw in [APPEND, ADD] {
+        let mut harness = harness();
+        let tag = harness.rmw(&rmw, (QUORUM, QUORUM));
+        reject(&mut harness, 2);
+        assert_eq!(is_failover(&harness, 3), Some(false), "the first replica has applied nothing");
+        reject(&mut harness, 3);
+        assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::NoPrimary));
+        assert_eq!(harness.shell.sent.len(), 2);
+    }
+}
+
+#[test]
+fn an_rmw_unanswered_at_a_graceful_shutdown_goes_to_the_next_replica() {
+    let mut harness = harness();
+    let (first, second) = (harness.rmw(&ADD, (ONE, ONE)), harness.rmw(&ADD, (ONE, ONE)));
+    harness.reply(2, |_, request| Message::RmwResult {
+        request,
+        receipt: None,
+        result: Ok(RmwReply::Integer(1)),
+    });
+    harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(3));
+    assert!(harness.is_pending(second), "the RMW was forwarded to another node");
+    harness.core.peer_closing(&mut harness.shell, harness.now, NodeId(2));
+    harness.down(2);
+    assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(1)));
+    assert_eq!(is_failover(&harness, 3), Some(false));
+    assert!(harness.is_pending(second));
+}
+
+#[test]
+fn an_rmw_fails_over_at_most_once_and_an_increment_never_does() {
+    let mut harness = harness();
+    let increment = harness.rmw(&ADD, (QUORUM, QUORUM));
+    let at_one = harness.rmw(&APPEND, (ONE, QUORUM));
+    let append = harness.rmw(&APPEND, (QUORUM, QUORUM));
+    harness.freeze([2]);
+    harness.run_for(harness.core.env.config.stall_timeout + Duration::from_millis(50));
+    assert_eq!((harness.outcome(increment), harness.outcome(at_one)), (timeout(2, 0), timeout(2, 0)));
+    assert_eq!(is_failover(&harness, 3), Some(true));
+    // Node 3 has applied nothing, but node 2 may have applied the RMW.
+    reject(&mut harness, 3);
+    assert_eq!(harness.outcome(append), timeout(2, 0));
+}
+
+#[test]
+fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica() {
+    let mut harness = harness();
+    let in_flight = harness.rmw(&APPEND, (QUORUM, QUORUM));
+    harness.down(2);
+    assert_eq!((harness.outcome(in_flight), is_failover(&harness, 3)), (timeout(2, 0), None));
+    harness.rmw(&APPEND, (QUORUM, QUORUM));
+    assert_eq!(is_failover(&harness, 3), Some(false), "later commands go to the next replica");
+}
+
+/// Node 2 fails an RMW over from node 3 to node 1, which then reads `record`.
+fn failed_over(rmw: Rmw<'_>, record: &Record) -> Harness {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(record.clone());
+    harness.down(3);
+    harness.receive_rmw(2, rmw, (QUORUM, QUORUM), true);
+    assert_eq!(harness.shell.fenced_until, REQUESTED_AT);
+    let fence = harness.requests(2).remove(0);
+    assert!(matches!(fence, (0, Message::Failover { requested_at: REQUESTED_AT, .. })), "{fence:?}");
+    harness.shell.sent[0].is_answered = true;
+    harness.serve(2, record);
+    harness
+}
+
+#[test]
+fn the_new_primary_applies_an_rmw_that_the_former_one_did_not() {
+    let record = value(REQUESTED_AT.0 - 1, b"old");
+    let mut harness = failed_over(APPEND, &record);
+    harness.serve(2, &record);
+    harness.commit(true);
+    let result = Ok(RmwReply::Integer(4));
+    assert!(
+        matches!(&harness.responses()[..], [Message::RmwResult { request: FORWARDED, result: sent, .. }] if *sent == result)
+    );
+}
+
+#[test]
+fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
+    let harness = failed_over(SET_NX, &value(REQUESTED_AT.0 + 1, b"mine"));
+    let reason = Reason::Timeout { needed: 2, acked: 0 };
+    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason }]);
+    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+}
+
+/// Simulation seeds 3005 and 3060 with five nodes. Node 2 may have accepted the first attempt, which node 3 would not know.
+#[test]
+fn the_former_primary_does_not_accept_a_repeated_push() {
+    let mut commands = Vec::new();
+    put_command(&mut commands, b"rpush", [&b"job"[..]].into_iter());
+    let mut harness = Harness::new();
+    harness.shell.record = Some(Record::ABSENT);
+    harness.receive_rmw(2, Rmw::Collection { commands: &commands }, (QUORUM, QUORUM), true);
+    let reader = harness.shell.sent.last().unwrap().to.0;
+    // The two announcements of the failover have no reply.
+    harness.shell.sent.drain(..2);
+    harness.serve(reader, &Record::ABSENT);
+    assert!(matches!(harness.requests(2)[..], [(_, Message::Cas { .. })]));
+    assert!(harness.requests(3).is_empty());
+}
+
+#[test]
+fn a_replica_rejects_the_cas_of_a_fenced_primary() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(Record::ABSENT);
+    let name = harness.key.clone();
+    let key = KeyRef::new(0, name.as_bytes());
+    let receive = |harness: &mut Harness, message| {
+        harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
+    };
+    receive(&mut harness, Message::Failover { key_hash: key.hash64(), requested_at: REQUESTED_AT });
+    let row = Row {
+        key,
+        cell: gyre_storage::Cell::Register,
+        version: Version { hlc: Hlc(REQUESTED_AT.0 + 9), node: 2 },
+        expiry: None,
+        body: Body::string(b"v", None),
+    };
+    for requested_at in [REQUESTED_AT, Hlc(REQUESTED_AT.0 + 1)] {
+        let (request, expected_digest) = (RequestId(requested_at.0), Record::ABSENT.digest());
+        receive(
+            &mut harness,
+            Message::Cas {
+                request,
+                requested_at,
+                expected_digest,
+                mode: CasMode::Store,
+                quorums: crate::level::Quorums::Strict,
+                row,
+            },
+        );
+    }
+    harness.commit(true);
+    let (rejected, accepted) = (RequestId(REQUESTED_AT.0), RequestId(REQUESTED_AT.0 + 1));
+    let applied = Message::Applied { request: accepted };
+    let fence = Message::Failover { key_hash: key.hash64(), requested_at: REQUESTED_AT };
+    assert_eq!(harness.responses(), [fence, Message::Conflict { request: rejected }, applied]);
+}
+
+#[test]
+fn a_primary_that_resumes_rejects_an_rmw_that_has_failed_over() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, b"old"));
+    harness.shell.fenced_until = REQUESTED_AT;
+    harness.forward_from(2, APPEND, (QUORUM, Consistency::Quorum));
+    let reason = Reason::NotReplica;
+    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason }]);
+    assert!(harness.shell.sent.is_empty() && harness.shell.locks.is_empty());
+}
+
+#[test]
+fn a_primary_that_needs_fallbacks_declines_a_command_that_may_fail_over() {
+    let mut harness = Harness::with(6, |replicas| replicas[0] == NodeId(1) && !replicas.contains(&NodeId(6)));
+    harness.replicas.clone()[1..].iter().for_each(|replica| harness.down(replica.0));
+    let name = harness.key.clone();
+    let forwarded = |may_fail_over, deadline| Message::Rmw {
+        request: FORWARDED,
+        key: gyre_storage::KeyRef::new(0, name.as_bytes()),
+        deadline,
+        requested_at: REQUESTED_AT,
+        former_primary: None,
+        may_fail_over,
+        levels: (QUORUM, QUORUM).into(),
+        rmw: APPEND,
+    };
+    harness.receive_from(6, forwarded(true, harness.now.wall));
+    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason: Reason::NotReplica }]);
+    assert!(harness.shell.sent.is_empty());
+    harness.receive_from(6, forwarded(false, harness.now.wall));
+    assert!(harness.responses().len() == 1 && !harness.shell.sent.is_empty(), "it uses fallbacks");
+}

@@ -1,0 +1,100 @@
+//! Stale replicas and their hint holders: which replies count toward a read quorum.
+
+use super::*;
+use crate::gossip::HintTargetSet;
+
+/// A harness in which node 1 is the first of three replicas, followed by the other two replicas and their two
+/// possible fallbacks.
+fn harness() -> (Harness, [u64; 2], [u64; 2]) {
+    let harness = Harness::with(5, |replicas| replicas[0] == NodeId(1));
+    let others = [harness.replicas[1].0, harness.replicas[2].0];
+    let slot = KeyRef::new(0, harness.key.as_bytes()).slot();
+    let fallbacks: Vec<u64> = harness.core.env.ring.fallbacks(slot).map(|node| node.0).collect();
+    (harness, others, fallbacks.try_into().unwrap())
+}
+
+fn hint_targets(targets: &[u64]) -> HintTargetSet {
+    HintTargetSet::new(targets.iter().map(|&node| NodeId(node)))
+}
+
+fn contacted(harness: &Harness) -> Vec<u64> {
+    (2..=5).filter(|&node| !harness.requests(node).is_empty()).collect()
+}
+
+#[test]
+fn a_stale_replica_is_skipped_if_the_others_form_a_quorum() {
+    let (mut harness, [stale, current], [hint_holder, _]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[stale]));
+    let tag = harness.read(QUORUM);
+    assert_eq!(contacted(&harness), [current]);
+    harness.serve(current, &Record::ABSENT);
+    assert_eq!(harness.outcome(tag), Outcome::Record(Record::ABSENT));
+}
+
+#[test]
+fn stale_replicas_count_only_together_with_their_hint_holders() {
+    let (mut harness, stale, [hint_holder, idle]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
+    let tag = harness.read(QUORUM);
+    let mut expected = [stale[0], stale[1], hint_holder];
+    expected.sort_unstable();
+    assert_eq!(contacted(&harness), expected);
+    stale.iter().for_each(|&node| harness.serve(node, &Record::ABSENT));
+    assert!(harness.is_pending(tag), "all replicas agree, but two may have missed the same write");
+    let newest = value(7, b"kept");
+    harness.serve(hint_holder, &newest);
+    harness.serve(hint_holder, &newest);
+    // Two replicas store the row before the read returns it. No other node is repaired.
+    harness.commit(true);
+    harness.serve(stale[0], &Record::ABSENT);
+    assert_eq!(harness.outcome(tag), Outcome::Record(newest));
+    assert!(harness.requests(hint_holder).is_empty() && harness.requests(idle).is_empty());
+}
+
+#[test]
+fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
+    for is_down in [false, true] {
+        let (mut harness, stale, [hint_holder, _]) = harness();
+        harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
+        let stored = value(7, b"held");
+        harness.shell.record = Some(stored.clone());
+        let tag = harness.read(QUORUM);
+        stale.iter().for_each(|&node| harness.serve(node, &stored));
+        assert!(harness.is_pending(tag));
+        if is_down {
+            harness.down(hint_holder);
+        } else {
+            harness.serve(hint_holder, &Record::ABSENT);
+        }
+        assert_eq!(harness.outcome(tag), Outcome::Record(stored));
+        assert!(
+            harness.requests(hint_holder).len() <= usize::from(is_down),
+            "the hint holder receives no repair"
+        );
+    }
+}
+
+#[test]
+fn a_returned_replica_is_stale_until_gossip_has_reported_its_hint_holders() {
+    let (mut harness, others, hint_holders) = harness();
+    for node in others {
+        harness.down(node);
+        harness.core.peer_up(&mut harness.shell, NodeId(node));
+    }
+    harness.read(QUORUM);
+    assert!(hint_holders.iter().all(|hint_holder| contacted(&harness).contains(hint_holder)));
+    harness.wait(1);
+    harness.wait(3_000);
+    let before = harness.shell.sent.len();
+    harness.read(QUORUM);
+    assert_eq!(harness.shell.sent.len(), before + 1);
+}
+
+#[test]
+fn an_increment_reads_the_hint_holder_if_the_replicas_are_stale() {
+    let (mut harness, stale, [hint_holder, _]) = harness();
+    harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&[1, stale[0], stale[1]]));
+    let tag = harness.rmw(&Rmw::Add { delta: 1 }, (QUORUM, QUORUM));
+    assert!(matches!(harness.requests(hint_holder)[0].1, Message::Read { .. } | Message::Digest { .. }));
+    assert!(harness.is_pending(tag) && harness.shell.applies.is_empty());
+}

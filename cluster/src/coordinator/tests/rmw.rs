@@ -1,0 +1,262 @@
+//! Read-modify-writes: forwarding, locking, reading and compare-and-set.
+
+use super::{FORWARDED, Harness, QUORUM, timeout, unavailable, value};
+use crate::level::Quorums;
+use crate::message::{Levels, Message, Reason};
+use crate::node::NodeId;
+use crate::outcome::Outcome;
+use crate::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition, put_command};
+
+use gyre_storage::{
+    Body, Cell, ElementId, ElementKind, KeyRef, Patch, Projection, Record, Row, StringEncoding,
+};
+
+const LEVELS: Levels = Levels { read: QUORUM, write: QUORUM, quorums: Quorums::Sloppy };
+pub(super) const SET_NX: Rmw<'static> = Rmw::Set {
+    value: b"mine",
+    form: None,
+    condition: SetCondition::Nx,
+    expiry: ExpiryChange::Clear,
+    get: false,
+};
+
+const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
+
+fn is_forwarded_to(harness: &Harness, node: u64) -> bool {
+    matches!(harness.requests(node).first(), Some((_, Message::Rmw { .. })))
+}
+
+#[test]
+fn a_row_is_stored_locally_once_another_replica_has_accepted_it() {
+    let mut harness = Harness::new();
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    assert!(harness.shell.applies.is_empty(), "no replica has accepted the row");
+    harness.serve(2, &Record::ABSENT);
+    assert_eq!(harness.shell.applies.len(), 1);
+    assert!(harness.is_pending(tag) && !harness.shell.locks.is_empty());
+    harness.commit(true);
+    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
+    assert!(harness.shell.locks.is_empty());
+    // A replica that reports a conflict still receives the row.
+    harness.serve(3, &value(1, b"other"));
+    assert!(matches!(harness.requests(3)[..], [(_, Message::Apply { .. })]));
+}
+
+#[test]
+fn a_cas_that_conflicts_everywhere_is_retried_after_a_quorum_read() {
+    let mut harness = Harness::new();
+    let (theirs, tag) = (value(5, b"theirs"), harness.rmw(&APPEND, LEVELS));
+    harness.serve(2, &theirs);
+    harness.serve(3, &theirs);
+    assert!(
+        harness.shell.applies.is_empty() && harness.shell.locks.is_empty(),
+        "the key is unlocked during the read"
+    );
+    let peer = if harness.requests(2).is_empty() { 3 } else { 2 };
+    harness.serve(peer, &theirs);
+    harness.serve(peer, &theirs);
+    harness.commit(true);
+    let has_sent_cas = |harness: &Harness| match harness.requests(peer)[..] {
+        [(_, Message::Cas { row, .. })] => row.body == Body::string(b"theirs!", Some(StringEncoding::Raw)),
+        ref other => panic!("{other:?}"),
+    };
+    assert!(has_sent_cas(&harness) && harness.is_pending(tag));
+    assert_eq!(harness.core.statistics().conflict_retries, 1);
+}
+
+#[test]
+fn a_cas_that_a_lost_replica_may_have_accepted_ends_in_a_timeout() {
+    let mut harness = Harness::new();
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    harness.down(2);
+    harness.down(3);
+    assert_eq!(harness.outcome(tag), timeout(2, 0));
+    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+}
+
+#[test]
+fn an_rmw_without_effect_reads_at_its_level_and_writes_nothing() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, b"theirs"));
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    assert!(harness.is_pending(tag));
+    let peer = harness.shell.sent[0].to.0;
+    harness.serve(peer, &value(1, b"theirs"));
+    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Nil));
+    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+}
+
+#[test]
+fn the_written_version_is_after_the_one_read_even_if_that_lies_in_the_future() {
+    let mut harness = Harness::new();
+    let future = value((super::WALL.0 + 3_600_000) << 16, b"future");
+    harness.shell.record = Some(future.clone());
+    harness.rmw(&APPEND, LEVELS);
+    // This node's clock is behind the stored version, so the key is read first.
+    let peer = harness.shell.sent[0].to.0;
+    harness.serve(peer, &future);
+    harness.serve(peer, &future);
+    let written = &harness.shell.applies[0].1;
+    assert!(written.base() > future.base());
+    assert_eq!(written.register().unwrap().value, Some(&b"future!"[..]));
+}
+
+#[test]
+fn an_rmw_on_a_large_uncached_collection_reads_only_the_elements_that_it_names() {
+    let element_id = ElementId::named(ElementKind::Set, b"a");
+    let mut element_ids = Vec::new();
+    element_id.put(&mut element_ids);
+    for (name, projection) in
+        [(&b"sadd"[..], Projection::Elements(&element_ids)), (b"spop", Projection::Whole)]
+    {
+        let mut harness = Harness::new();
+        harness.shell.record = None;
+        let mut commands = Vec::new();
+        put_command(&mut commands, name, [&b"a"[..]].into_iter().take(usize::from(name == b"sadd")));
+        harness.rmw(&Rmw::Collection { commands: &commands }, LEVELS);
+        let ticket = harness.shell.disk_reads.remove(0);
+        harness.core.too_large(&mut harness.shell, harness.now, ticket);
+        let mut patch = Patch::default();
+        patch.put(ElementId::named(ElementKind::Set, b"b"), b"b", b"");
+        let (key, patch) = (KeyRef::new(0, b"k"), patch.into_bytes());
+        let version = super::version(1);
+        let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
+        let ticket = harness.shell.disk_reads.remove(0);
+        harness.core.local_record(&mut harness.shell, harness.now, ticket, Some(Record::from_row(&row)));
+        let requests = harness.requests(2);
+        let [(_, Message::Cas { row, .. })] = &requests[..] else { panic!("{requests:?}") };
+        assert_eq!(row.key.projection, projection, "the other replica compares the same projection");
+    }
+}
+
+#[test]
+fn a_second_rmw_of_a_key_waits_for_the_first() {
+    let mut harness = Harness::new();
+    let (first, second) = (harness.rmw(&SET_NX, LEVELS), harness.rmw(&SET_NX, LEVELS));
+    assert_eq!(harness.requests(2).len(), 1);
+    [2, 3].into_iter().for_each(|node| harness.serve(node, &Record::ABSENT));
+    harness.commit(true);
+    assert!(!harness.is_pending(first) && harness.is_pending(second));
+    harness.deliver_granted_locks();
+    let (peer, stored) = (harness.shell.sent.last().unwrap().to.0, harness.shell.record.clone().unwrap());
+    harness.serve(peer, &stored);
+    assert_eq!(harness.outcome(second), Outcome::Modified(RmwReply::Nil));
+    assert!(harness.shell.locks.is_empty());
+}
+
+#[test]
+fn a_large_string_is_loaded_only_to_repair_a_replica_that_lacks_it() {
+    let mut harness = Harness::new();
+    (harness.shell.versions, harness.shell.record) = (Some(value(5, b"")), Some(value(5, b"long")));
+    harness.rmw(&Rmw::Delete, LEVELS);
+    for peer in [2, 3] {
+        assert!(matches!(
+            harness.requests(peer)[..],
+            [(_, Message::Cas { row: Row { body: Body::Tombstone, .. }, .. })]
+        ));
+        harness.serve(peer, &value(3, b"old"));
+    }
+    // The peers lack the string.
+    let peer = if harness.requests(2).is_empty() { 3 } else { 2 };
+    harness.serve(peer, &value(3, b"old"));
+    harness.serve(peer, &value(3, b"old"));
+    match &harness.requests(peer)[..] {
+        [(_, Message::Repair { record, .. })] => {
+            assert_eq!(record.register().unwrap().value, Some(&b"long"[..]));
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_lock_granted_after_the_timeout_is_released() {
+    let mut harness = Harness::new();
+    let first = harness.rmw(&SET_NX, LEVELS);
+    harness.now.mono.0 += 1_000;
+    let second = harness.rmw(&SET_NX, LEVELS);
+    harness.wait(1_999);
+    assert_eq!(harness.outcome(first), timeout(2, 0));
+    harness.wait(1);
+    assert_eq!(harness.outcome(second), timeout(2, 0));
+    let (op, hash) = harness.shell.granted.remove(0);
+    harness.core.locked(&mut harness.shell, harness.now, op, hash);
+    assert!(harness.shell.locks.is_empty());
+}
+
+#[test]
+fn locks_are_released_when_replicas_fail() {
+    let mut harness = Harness::new();
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    harness.down(2);
+    harness.down(3);
+    assert_eq!(harness.outcome(tag), timeout(2, 0));
+    assert!(harness.shell.locks.is_empty());
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    assert_eq!(harness.outcome(tag), unavailable(2, 1));
+    assert!(harness.shell.locks.is_empty());
+}
+
+#[test]
+fn an_rmw_runs_on_the_first_live_replica_and_its_reply_is_relayed() {
+    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    assert!(is_forwarded_to(&harness, 2) && harness.shell.locks.is_empty());
+    harness.reply(2, |_, request| Message::RmwResult { request, receipt: None, result: Ok(RmwReply::Done) });
+    assert_eq!(harness.outcome(tag), Outcome::Modified(RmwReply::Done));
+    harness.down(2);
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    assert!(is_forwarded_to(&harness, 3));
+    harness.reply(3, |_, request| Message::Failed {
+        request,
+        reason: Reason::Unavailable { needed: 2, alive: 1 },
+    });
+    assert_eq!(harness.outcome(tag), unavailable(2, 1));
+}
+
+#[test]
+fn an_increment_goes_to_the_next_replica_only_if_it_was_never_sent() {
+    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
+    harness.shell.full_queues.insert(NodeId(2));
+    let tag = harness.rmw(&Rmw::Add { delta: 1 }, LEVELS);
+    assert!(is_forwarded_to(&harness, 3));
+    harness.down(3);
+    assert_eq!(harness.outcome(tag), timeout(2, 0));
+    assert!(harness.shell.locks.is_empty(), "node 3 may have applied the increment, so this node must not");
+}
+
+#[test]
+fn a_forwarded_rmw_has_a_later_deadline_than_its_primary() {
+    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2));
+    let tag = harness.rmw(&SET_NX, LEVELS);
+    harness.wait(2_400);
+    assert!(harness.is_pending(tag));
+    harness.wait(100);
+    assert_eq!(harness.outcome(tag), timeout(2, 0));
+}
+
+#[test]
+fn the_primary_replies_to_the_peer_that_forwarded_an_rmw() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, b"theirs"));
+    harness.forward_from(2, SET_NX, LEVELS);
+    let peer = harness.shell.sent[0].to.0;
+    harness.serve(peer, &value(1, b"theirs"));
+    let result = Ok(RmwReply::Nil);
+    assert!(
+        matches!(&harness.responses()[..], [Message::RmwResult { request: FORWARDED, result: sent, .. }] if *sent == result)
+    );
+    assert!(harness.shell.finished.is_empty() && harness.shell.locks.is_empty());
+}
+
+#[test]
+fn the_primary_reports_why_it_rejects_a_forwarded_rmw() {
+    let mut harness = Harness::new();
+    harness.down(2);
+    harness.down(3);
+    harness.forward_from(2, SET_NX, LEVELS);
+    let reason = Reason::Unavailable { needed: 2, alive: 1 };
+    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason }]);
+    let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));
+    harness.forward_from(2, SET_NX, Levels { quorums: Quorums::Strict, ..LEVELS });
+    assert_eq!(harness.responses(), [Message::Failed { request: FORWARDED, reason: Reason::NotReplica }]);
+}

@@ -1,0 +1,238 @@
+//! Unresponsive peers: when they are skipped, how long operations wait for them, and the effect of a local
+//! pause.
+
+use std::time::Duration;
+
+use gyre_storage::{KeyRef, Record, UnixMillis};
+
+use super::rmw::SET_NX;
+use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, timeout, unavailable, value, version};
+use crate::coordinator::IDLE_TICK;
+use crate::message::{Message, Reason, RequestId};
+use crate::node::NodeId;
+use crate::outcome::Outcome;
+use crate::rmw::{Rmw, RmwReply};
+
+/// The tick interval of the harness, in milliseconds.
+const TICK_MS: u64 = 10;
+
+const APPEND: Rmw<'static> = Rmw::Append { value: b"!", bytes_max: 100 };
+
+impl Harness {
+    /// Stalls the links between this node and `nodes`.
+    pub(super) fn freeze(&mut self, nodes: impl IntoIterator<Item = u64>) {
+        let now = self.now.mono;
+        self.shell.stalled.extend(nodes.into_iter().map(|node| (NodeId(node), now)));
+    }
+
+    /// `node` becomes responsive again.
+    fn thaw(&mut self, node: u64) {
+        self.shell.stalled.remove(&NodeId(node));
+        self.core.on_peer_activity(NodeId(node));
+    }
+
+    /// Advances the time while this worker keeps ticking.
+    pub(super) fn run_for(&mut self, time: Duration) {
+        let end = self.now.mono + time;
+        while self.now.mono < end {
+            self.wait(TICK_MS);
+        }
+    }
+
+    fn is_live(&self, node: u64) -> bool {
+        self.core.live_peers().contains(&NodeId(node))
+    }
+}
+
+/// The stall timeout of the harness, and the shorter timeout that applies while other peers respond.
+const STALL_TIMEOUT: Duration = Duration::from_millis(800);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(300);
+/// The maximum delay of a link check.
+const CHECK_DELAY_MAX: Duration = Duration::from_millis(60);
+
+#[test]
+fn a_peer_with_a_stalled_link_is_skipped_until_it_responds() {
+    let mut harness = Harness::with(6, |replicas| replicas[0] == NodeId(1));
+    let frozen = harness.replicas[1].0;
+    harness.set(b"v", QUORUM);
+    harness.freeze([frozen]);
+    harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
+    assert!(harness.is_live(frozen), "a brief stall is tolerated");
+    harness.run_for(2 * CHECK_DELAY_MAX);
+    assert!(!harness.is_live(frozen));
+    let before = harness.requests(frozen).len();
+    harness.set(b"w", QUORUM);
+    assert_eq!(harness.requests(frozen).len(), before, "a fallback replaces it");
+    assert_eq!(harness.core.statistics().fallback_writes, 1);
+    harness.thaw(frozen);
+    assert!(harness.is_live(frozen));
+    harness.set(b"x", QUORUM);
+    assert_eq!(harness.requests(frozen).len(), before + 1);
+    assert_eq!(harness.core.statistics().marked_unresponsive, 1);
+}
+
+#[test]
+fn an_idle_worker_detects_an_unresponsive_peer_without_a_request() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.core.next_deadline(), None, "there is nothing to wait for");
+    harness.freeze([2]);
+    let end = harness.now.mono + IDLE_TICK + UNRESPONSIVE_AFTER + CHECK_DELAY_MAX;
+    while harness.now.mono < end {
+        let idle = harness.core.next_deadline().is_none();
+        harness.wait(if idle { u64::try_from(IDLE_TICK.as_millis()).unwrap() } else { TICK_MS });
+    }
+    assert!(!harness.is_live(2) && harness.is_live(3));
+}
+
+#[test]
+fn if_no_peer_responds_the_full_stall_timeout_applies() {
+    let mut harness = Harness::new();
+    harness.set(b"v", QUORUM);
+    harness.freeze([2, 3]);
+    harness.run_for(STALL_TIMEOUT - CHECK_DELAY_MAX);
+    assert!(harness.is_live(2) && harness.is_live(3), "all peers may be waiting for the same disk");
+    harness.run_for(2 * CHECK_DELAY_MAX);
+    assert!(!harness.is_live(2) && !harness.is_live(3));
+    let tag = harness.set(b"w", QUORUM);
+    assert_eq!(harness.outcome(tag), unavailable(2, 1));
+    let tag = harness.rmw(&APPEND, (ONE, ONE));
+    harness.commit(true);
+    assert_eq!(
+        harness.outcome(tag),
+        Outcome::Modified(RmwReply::Integer(1)),
+        "an operation at ONE still succeeds"
+    );
+}
+
+#[test]
+fn an_rmw_on_an_unresponsive_primary_fails_over_within_a_second() {
+    let mut harness = Harness::with(3, |replicas| replicas[0] == NodeId(2) && replicas[1] == NodeId(3));
+    let first = harness.rmw(&APPEND, (QUORUM, QUORUM));
+    harness.freeze([2]);
+    harness.run_for(UNRESPONSIVE_AFTER + CHECK_DELAY_MAX);
+    assert!(harness.is_pending(first), "the first primary may still reply");
+    assert!(harness.requests(3).is_empty());
+    let second = harness.rmw(&APPEND, (QUORUM, QUORUM));
+    assert!(matches!(harness.requests(3)[..], [(_, Message::Rmw { .. })]), "the next replica is the primary");
+    harness.reply(3, |_, request| Message::RmwResult {
+        request,
+        receipt: None,
+        result: Ok(RmwReply::Integer(1)),
+    });
+    assert_eq!(harness.outcome(second), Outcome::Modified(RmwReply::Integer(1)));
+    harness.run_for(STALL_TIMEOUT - UNRESPONSIVE_AFTER);
+    assert!(matches!(harness.requests(3)[..], [(_, Message::Rmw { former_primary: Some(_), .. })]));
+    harness.reply(3, |_, request| Message::RmwResult {
+        request,
+        receipt: None,
+        result: Ok(RmwReply::Integer(2)),
+    });
+    assert_eq!(harness.outcome(first), Outcome::Modified(RmwReply::Integer(2)));
+}
+
+#[test]
+fn operations_in_flight_stop_waiting_for_a_peer_after_the_stall_timeout() {
+    let mut harness = Harness::new();
+    let (write, all) = (harness.set(b"v", QUORUM), harness.set(b"v", super::ALL));
+    harness.commit(true);
+    harness.serve(3, &Record::ABSENT);
+    harness.serve(3, &Record::ABSENT);
+    assert!(matches!(harness.outcome(write), Outcome::Written(_)));
+    harness.freeze([2]);
+    harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
+    assert_eq!(harness.outcome(all), timeout(3, 2));
+    assert_eq!(harness.replicated(write), (2, true), "the count for WAIT is final");
+    assert_eq!(harness.shell.hints.len(), 2, "both rows get a hint");
+}
+
+#[test]
+fn a_worker_does_not_count_its_own_pause_as_a_stall() {
+    let mut harness = Harness::new();
+    harness.set(b"v", QUORUM);
+    harness.freeze([2]);
+    harness.wait(10 * TICK_MS);
+    // The worker is paused, so it has not read the peer's replies.
+    harness.wait(1_500);
+    assert!(harness.is_live(2));
+    harness.run_for(UNRESPONSIVE_AFTER - CHECK_DELAY_MAX);
+    assert!(harness.is_live(2));
+    harness.run_for(2 * CHECK_DELAY_MAX);
+    assert!(!harness.is_live(2));
+}
+
+#[test]
+fn a_primary_that_was_paused_reads_again_before_it_replies() {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(value(1, b"old"));
+    let tag = harness.rmw(&SET_NX, (QUORUM, QUORUM));
+    let peer = harness.shell.sent[0].to.0;
+    harness.now.mono = harness.now.mono + Duration::from_secs(1);
+    harness.serve(peer, &value(1, b"old"));
+    assert!(harness.is_pending(tag), "another node may have acted as primary meanwhile");
+    // Another primary has indeed modified the key.
+    let deleted = Record::from_register(version(2), None, None);
+    harness.serve(peer, &deleted);
+    harness.serve(peer, &deleted);
+    harness.commit(true);
+    assert!(matches!(harness.requests(peer)[..], [(_, Message::Cas { .. })]));
+}
+
+/// Peer 2 forwards an increment at ONE that must start by `deadline`.
+fn receive_increment(harness: &mut Harness, request: u64, deadline: UnixMillis) {
+    let name = harness.key.clone();
+    let key = KeyRef::new(0, name.as_bytes());
+    let (request, levels) = (RequestId(request), (ONE, ONE).into());
+    let (requested_at, former_primary, rmw) = (REQUESTED_AT, None, Rmw::Add { delta: 1 });
+    let message = Message::Rmw {
+        request,
+        key,
+        deadline,
+        requested_at,
+        former_primary,
+        may_fail_over: false,
+        levels,
+        rmw,
+    };
+    harness.core.receive(&mut harness.shell, harness.now, NodeId(2), LINK, message);
+}
+
+#[test]
+fn a_forwarded_rmw_past_its_deadline_is_not_started() {
+    let mut harness = Harness::new();
+    let now = harness.now.wall;
+    receive_increment(&mut harness, 5, UnixMillis(now.0 - 1));
+    assert_eq!(harness.responses(), [Message::Failed { request: RequestId(5), reason: Reason::NotReplica }]);
+    assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
+    receive_increment(&mut harness, 6, now);
+    assert_eq!(harness.shell.applies.len(), 1);
+}
+
+#[test]
+fn an_rmw_whose_deadline_passed_during_a_pause_of_the_primary_is_not_started() {
+    for pause_ms in [10, 1_500] {
+        let mut harness = Harness::new();
+        let deadline = UnixMillis(harness.now.wall.0 + 1_000);
+        receive_increment(&mut harness, 5, deadline);
+        receive_increment(&mut harness, 6, deadline);
+        harness.now.mono = harness.now.mono + Duration::from_millis(pause_ms);
+        harness.now.wall = UnixMillis(harness.now.wall.0 + pause_ms);
+        harness.commit(true);
+        let (op, hash) = harness.shell.granted.remove(0);
+        harness.core.locked(&mut harness.shell, harness.now, op, hash);
+        let has_started = !harness.shell.applies.is_empty();
+        assert_eq!(has_started, pause_ms < 1_000);
+    }
+}
+
+#[test]
+fn a_command_that_gets_its_lock_after_the_acceptor_has_timed_out_does_not_wait_for_it() {
+    let mut harness = Harness::new();
+    harness.down(3);
+    let tags = [(); 2].map(|()| harness.rmw(&APPEND, (QUORUM, QUORUM)));
+    harness.freeze([2]);
+    harness.run_for(STALL_TIMEOUT + CHECK_DELAY_MAX);
+    assert!(!harness.is_pending(tags[0]));
+    harness.deliver_granted_locks();
+    harness.run_for(2 * CHECK_DELAY_MAX);
+    assert!(!harness.is_pending(tags[1]));
+}

@@ -1,0 +1,326 @@
+//! The state that a node gossips about itself (Cassandra's application state), and its split into versioned
+//! entries.
+
+use gyre_storage::{Hlc, Store, UnixMillis};
+
+use super::entry::{GossipEntries, GossipEntry};
+use super::hint_targets::HintTargetSet;
+use crate::node::NodeId;
+use crate::tombstone_gc::member_expiry::{ExpiryVote, VOTES_MAX};
+use crate::topology::{Endpoint, LABEL_BYTES_MAX, Topology};
+use crate::transition::TransitionProgress;
+use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
+
+/// Entry kinds. The numbers are never reused. A node always publishes all of these, and relays unknown kinds.
+mod kind {
+    pub(super) const IS_STOPPING: u8 = 1;
+    pub(super) const CLIENT_ADDR: u8 = 2;
+    pub(super) const PEER_ADDR: u8 = 3;
+    pub(super) const RACK: u8 = 4;
+    pub(super) const WEIGHT: u8 = 5;
+    pub(super) const TOPOLOGY: u8 = 6;
+    pub(super) const BUILD: u8 = 7;
+    pub(super) const LOAD: u8 = 8;
+    pub(super) const OLDEST_HINT: u8 = 9;
+    pub(super) const RETENTION_FLOOR: u8 = 10;
+    pub(super) const STORE: u8 = 11;
+    pub(super) const EXPIRY_VOTES: u8 = 12;
+    pub(super) const IS_INCOMPLETE: u8 = 13;
+    pub(super) const HINT_TARGETS: u8 = 14;
+    pub(super) const PROGRESS: u8 = 15;
+}
+
+/// The health of a node's store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StoreHealth {
+    /// The store accepts writes.
+    #[default]
+    Healthy,
+    /// The disk is full. The store serves reads and accepts deletions, but no values. Fallback replicas take
+    /// those writes.
+    Full,
+    /// The disk has failed, and the store serves neither reads nor writes. Peers mark the node down
+    /// immediately.
+    Failed,
+}
+
+impl StoreHealth {
+    /// The current health of `store`.
+    #[must_use]
+    pub fn of(store: &Store) -> StoreHealth {
+        match store.poisoned() {
+            Some(_) => StoreHealth::Failed,
+            None if store.is_full() => StoreHealth::Full,
+            None => StoreHealth::Healthy,
+        }
+    }
+}
+
+/// A fingerprint of a topology, sufficient to tell whether two nodes have the same one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TopologyFingerprint {
+    /// The epoch of its [plan](crate::topology::Plan).
+    pub epoch: u64,
+    /// [`Topology::digest`].
+    pub digest: u64,
+}
+
+impl TopologyFingerprint {
+    /// The fingerprint of `topology`.
+    #[must_use]
+    pub fn of(topology: &Topology) -> TopologyFingerprint {
+        TopologyFingerprint { epoch: topology.plan.epoch, digest: topology.digest() }
+    }
+}
+
+/// The state that a node publishes about itself through gossip.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeState {
+    /// Whether the process is shutting down. Peers mark the node down immediately.
+    pub is_stopping: bool,
+    /// The health of its store.
+    pub store: StoreHealth,
+    /// Whether it serves no replica reads for some of its data until anti-entropy has completed.
+    pub is_incomplete: bool,
+    /// The address for Redis clients.
+    pub client_addr: Endpoint,
+    /// The address for peers.
+    pub peer_addr: Endpoint,
+    /// Its failure domain.
+    pub rack: Option<String>,
+    /// Its weight on the ring, in vnodes.
+    pub weight: u32,
+    /// The fingerprint of its topology. [`Gossip`](super::Gossip) sets this field for the local node.
+    pub topology: TopologyFingerprint,
+    /// The version of Gyre it runs.
+    pub build: String,
+    /// Its load, in a unit common to all nodes. Published lazily.
+    pub load: u64,
+    /// When the oldest hint that it holds was stored. Whether a hint exists is published immediately, and the
+    /// time lazily.
+    pub oldest_hint: Option<UnixMillis>,
+    /// The nodes for which it holds hints.
+    pub hint_targets: HintTargetSet,
+    /// A lower bound on the timestamps of the rows that it holds for other nodes, with or without a hint
+    /// ([`crate::tombstone_gc::retention`]), or `None` if not known yet. Published lazily.
+    pub retention_floor: Option<Hlc>,
+    /// The members that it has seen down for longer than the grace period ([`crate::tombstone_gc::member_expiry`]), at
+    /// most [`VOTES_MAX`].
+    pub expiry_votes: Vec<ExpiryVote>,
+    /// Its progress in the current ring transition.
+    pub progress: TransitionProgress,
+}
+
+impl NodeState {
+    /// The encoded entry values, sorted by kind.
+    pub(super) fn values(&self) -> [(u8, Vec<u8>); 15] {
+        let endpoint = |endpoint: &Endpoint| {
+            let mut out = Vec::new();
+            endpoint.encode(&mut out);
+            out
+        };
+        let text = |text: &str| {
+            let mut out = Vec::new();
+            put_text(&mut out, text);
+            out
+        };
+        let (mut rack, mut topology, mut oldest_hint) = (Vec::new(), Vec::new(), Vec::new());
+        put_option(&mut rack, self.rack.as_deref(), put_text);
+        topology.extend_from_slice(&self.topology.epoch.to_le_bytes());
+        topology.extend_from_slice(&self.topology.digest.to_le_bytes());
+        put_option(&mut oldest_hint, self.oldest_hint, |out, at| out.extend_from_slice(&at.0.to_le_bytes()));
+        let mut retention_floor = Vec::new();
+        put_option(&mut retention_floor, self.retention_floor, |out, clock| {
+            out.extend_from_slice(&clock.0.to_le_bytes());
+        });
+        let mut expiry_votes = Vec::new();
+        put_count(&mut expiry_votes, self.expiry_votes.len().min(VOTES_MAX));
+        for ExpiryVote { member, incarnation } in self.expiry_votes.iter().take(VOTES_MAX) {
+            expiry_votes.extend_from_slice(&member.0.to_le_bytes());
+            expiry_votes.extend_from_slice(&incarnation.to_le_bytes());
+        }
+        let mut hint_targets = Vec::new();
+        self.hint_targets.encode(&mut hint_targets);
+        let mut progress = vec![u8::from(self.progress.is_complete())];
+        progress.push(self.progress.percent());
+        progress.extend_from_slice(&self.progress.epoch.to_le_bytes());
+        progress.extend_from_slice(&self.progress.fence.map_or(0, |clock| clock.0).to_le_bytes());
+        progress.extend_from_slice(&self.progress.units_done.to_le_bytes());
+        progress.extend_from_slice(&self.progress.units_total.to_le_bytes());
+        progress.extend_from_slice(&self.progress.seconds.to_le_bytes());
+        progress.extend_from_slice(&self.progress.bytes.to_le_bytes());
+        let store = match self.store {
+            StoreHealth::Healthy => 0,
+            StoreHealth::Full => 1,
+            StoreHealth::Failed => 2,
+        };
+        [
+            (kind::IS_STOPPING, vec![u8::from(self.is_stopping)]),
+            (kind::CLIENT_ADDR, endpoint(&self.client_addr)),
+            (kind::PEER_ADDR, endpoint(&self.peer_addr)),
+            (kind::RACK, rack),
+            (kind::WEIGHT, self.weight.to_le_bytes().to_vec()),
+            (kind::TOPOLOGY, topology),
+            (kind::BUILD, text(&self.build)),
+            (kind::LOAD, self.load.to_le_bytes().to_vec()),
+            (kind::OLDEST_HINT, oldest_hint),
+            (kind::RETENTION_FLOOR, retention_floor),
+            (kind::STORE, vec![store]),
+            (kind::EXPIRY_VOTES, expiry_votes),
+            (kind::IS_INCOMPLETE, vec![u8::from(self.is_incomplete)]),
+            (kind::HINT_TARGETS, hint_targets),
+            (kind::PROGRESS, progress),
+        ]
+    }
+
+    /// Decodes the state from `entries`. Returns `None` if a required entry is missing, which means that the
+    /// node's state has not arrived yet.
+    pub(super) fn from_entries(entries: &GossipEntries) -> Option<NodeState> {
+        fn read<'a, T>(
+            entries: &'a GossipEntries,
+            kind: u8,
+            value: impl FnOnce(&mut Reader<'a>) -> Result<T, Malformed>,
+        ) -> Option<T> {
+            value(&mut Reader::new(entries.value(kind)?)).ok()
+        }
+        Some(NodeState {
+            is_stopping: read(entries, kind::IS_STOPPING, flag)?,
+            store: store_health(entries),
+            is_incomplete: read(entries, kind::IS_INCOMPLETE, flag)?,
+            client_addr: read(entries, kind::CLIENT_ADDR, Endpoint::decode)?,
+            peer_addr: read(entries, kind::PEER_ADDR, Endpoint::decode)?,
+            rack: read(entries, kind::RACK, rack)?,
+            weight: read(entries, kind::WEIGHT, Reader::u32)?,
+            topology: read(entries, kind::TOPOLOGY, fingerprint)?,
+            build: read(entries, kind::BUILD, label)?,
+            load: read(entries, kind::LOAD, Reader::u64)?,
+            oldest_hint: read(entries, kind::OLDEST_HINT, oldest_hint)?,
+            // Older versions do not publish this entry.
+            hint_targets: hint_targets(entries).unwrap_or_default(),
+            retention_floor: read(entries, kind::RETENTION_FLOOR, retention_floor).flatten(),
+            expiry_votes: read(entries, kind::EXPIRY_VOTES, votes).unwrap_or_default(),
+            progress: read(entries, kind::PROGRESS, progress)?,
+        })
+    }
+}
+
+/// Whether the node has announced that it is shutting down.
+pub(super) fn is_stopping(entries: &GossipEntries) -> bool {
+    entries.value(kind::IS_STOPPING) == Some(&[1])
+}
+
+/// The node's announced store health, or healthy if none has arrived.
+pub(super) fn store_health(entries: &GossipEntries) -> StoreHealth {
+    entries.value(kind::STORE).and_then(|value| store(&mut Reader::new(value)).ok()).unwrap_or_default()
+}
+
+/// The nodes for which the node holds hints, or `None` if that entry has not arrived.
+pub(super) fn hint_targets(entries: &GossipEntries) -> Option<HintTargetSet> {
+    HintTargetSet::decode(&mut Reader::new(entries.value(kind::HINT_TARGETS)?)).ok()
+}
+
+/// Whether a change can wait for the next periodic publication, because it is frequent and triggers no
+/// action. `old` is the last published value.
+pub(super) fn is_lazy(kind: u8, old: &[u8], new: &[u8]) -> bool {
+    match kind {
+        kind::LOAD | kind::RETENTION_FLOOR => true,
+        // The first byte tells whether there is a hint.
+        kind::OLDEST_HINT => old.first() == new.first(),
+        kind::PROGRESS => old.get(..PROGRESS_COUNTERS_OFFSET) == new.get(..PROGRESS_COUNTERS_OFFSET),
+        _ => false,
+    }
+}
+
+/// Whether a change to this kind of entry is piggybacked on every message for a while, to spread it faster.
+pub(super) fn is_urgent(kind: u8) -> bool {
+    !matches!(kind, kind::LOAD | kind::OLDEST_HINT | kind::RETENTION_FLOOR | kind::TOPOLOGY)
+}
+
+/// Rejects an entry of a known kind whose value is malformed.
+pub(super) fn check(entry: &GossipEntry) -> Result<(), Malformed> {
+    let mut reader = Reader::new(&entry.value);
+    match entry.kind {
+        kind::IS_STOPPING => flag(&mut reader).map(|_| ())?,
+        kind::CLIENT_ADDR | kind::PEER_ADDR => Endpoint::decode(&mut reader).map(|_| ())?,
+        kind::RACK => rack(&mut reader).map(|_| ())?,
+        kind::WEIGHT => reader.u32().map(|_| ())?,
+        kind::TOPOLOGY => fingerprint(&mut reader).map(|_| ())?,
+        kind::BUILD => label(&mut reader).map(|_| ())?,
+        kind::LOAD => reader.u64().map(|_| ())?,
+        kind::OLDEST_HINT => oldest_hint(&mut reader).map(|_| ())?,
+        kind::RETENTION_FLOOR => retention_floor(&mut reader).map(|_| ())?,
+        kind::STORE => store(&mut reader).map(|_| ())?,
+        kind::IS_INCOMPLETE => flag(&mut reader).map(|_| ())?,
+        kind::EXPIRY_VOTES => votes(&mut reader).map(|_| ())?,
+        kind::HINT_TARGETS => HintTargetSet::decode(&mut reader).map(|_| ())?,
+        kind::PROGRESS => progress(&mut reader).map(|_| ())?,
+        _ => return Ok(()),
+    }
+    reader.end()
+}
+
+fn flag(reader: &mut Reader<'_>) -> Result<bool, Malformed> {
+    match reader.u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(Malformed),
+    }
+}
+
+fn store(reader: &mut Reader<'_>) -> Result<StoreHealth, Malformed> {
+    match reader.u8()? {
+        0 => Ok(StoreHealth::Healthy),
+        1 => Ok(StoreHealth::Full),
+        2 => Ok(StoreHealth::Failed),
+        _ => Err(Malformed),
+    }
+}
+
+fn label(reader: &mut Reader<'_>) -> Result<String, Malformed> {
+    reader.text(LABEL_BYTES_MAX)
+}
+
+fn rack(reader: &mut Reader<'_>) -> Result<Option<String>, Malformed> {
+    reader.option(label)
+}
+
+fn fingerprint(reader: &mut Reader<'_>) -> Result<TopologyFingerprint, Malformed> {
+    Ok(TopologyFingerprint { epoch: reader.u64()?, digest: reader.u64()? })
+}
+
+fn oldest_hint(reader: &mut Reader<'_>) -> Result<Option<UnixMillis>, Malformed> {
+    reader.option(|reader| reader.u64().map(UnixMillis))
+}
+
+fn votes(reader: &mut Reader<'_>) -> Result<Vec<ExpiryVote>, Malformed> {
+    reader.list(VOTES_MAX, |reader| {
+        Ok(ExpiryVote { member: NodeId(reader.u64()?), incarnation: reader.u64()? })
+    })
+}
+
+/// Offset of the detailed counters in a progress entry. The fields that other nodes wait for, and the
+/// percentage, precede it.
+const PROGRESS_COUNTERS_OFFSET: usize = 18;
+
+fn progress(reader: &mut Reader<'_>) -> Result<TransitionProgress, Malformed> {
+    let (is_complete, percent) = (reader.bool()?, reader.u8()?);
+    let (epoch, fence) = (reader.u64()?, Some(Hlc(reader.u64()?)).filter(|fence| fence.0 > 0));
+    let (units_done, units_total) = (reader.u32()?, reader.u32()?);
+    let progress = TransitionProgress {
+        epoch,
+        fence,
+        units_done,
+        units_total,
+        seconds: reader.u32()?,
+        bytes: reader.u64()?,
+    };
+    if (progress.is_complete(), progress.percent()) == (is_complete, percent) {
+        Ok(progress)
+    } else {
+        Err(Malformed)
+    }
+}
+
+fn retention_floor(reader: &mut Reader<'_>) -> Result<Option<Hlc>, Malformed> {
+    reader.option(|reader| reader.u64().map(Hlc))
+}

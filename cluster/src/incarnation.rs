@@ -1,0 +1,118 @@
+//! A node's incarnation history, stored in its data directory to detect stale copies of the directory.
+//!
+//! Each process start gets an *incarnation* number, which exceeds the previous one by a random step. Two
+//! copies of one directory therefore do not start with the same incarnation. Peers remember a node's latest
+//! incarnation and send it in every [handshake](crate::handshake).
+//!
+//! If a directory does not know that incarnation, it is stale: another process, possibly on another machine,
+//! has since acknowledged writes as this node. The node then continues under a higher incarnation, and serves
+//! no replica reads until anti-entropy has completed.
+//!
+//! ```text
+//! incarnations: u64 ascending, at most STARTS_MAX        big-endian
+//! ```
+
+use crate::wire::Malformed;
+
+/// Number of incarnations that a directory remembers. Older ones count as known, because a peer that knows no
+/// later one has simply been away for that long.
+pub const INCARNATIONS_MAX: usize = 1_024;
+
+/// The incarnations that a data directory has recorded, in ascending order. The last belongs to the running
+/// process.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct IncarnationHistory(Vec<u64>);
+
+impl IncarnationHistory {
+    /// The latest incarnation, or 0 before the first start.
+    pub fn current(&self) -> u64 {
+        self.0.last().copied().unwrap_or_default()
+    }
+
+    /// Whether the directory knows `incarnation`. Zero means "none" and is always known.
+    pub fn knows(&self, incarnation: u64) -> bool {
+        self.0.first().is_none_or(|first| incarnation < *first) || self.0.binary_search(&incarnation).is_ok()
+    }
+
+    /// Records a new process start. `random` must be freshly generated.
+    pub fn record_start(&mut self, random: u32) {
+        self.0.push(next_incarnation(self.current(), random));
+        let excess = self.0.len().saturating_sub(INCARNATIONS_MAX);
+        self.0.drain(..excess);
+    }
+
+    /// Switches to an incarnation higher than both the current one and the unknown incarnation `other`. The
+    /// history is discarded, since anti-entropy will verify all data.
+    pub fn advance_past(&mut self, other: u64, random: u32) {
+        self.0 = vec![next_incarnation(self.current().max(other), random)];
+    }
+
+    /// Encodes the history for disk.
+    pub fn encode(&self) -> Vec<u8> {
+        self.0.iter().flat_map(|incarnation| incarnation.to_be_bytes()).collect()
+    }
+
+    /// Decodes a history that occupies all of `bytes`.
+    pub fn decode(bytes: &[u8]) -> Result<IncarnationHistory, Malformed> {
+        let (numbers, rest) = bytes.as_chunks::<8>();
+        let incarnations: Vec<u64> = numbers.iter().map(|number| u64::from_be_bytes(*number)).collect();
+        let is_valid = rest.is_empty()
+            && incarnations.is_sorted_by(|a, b| a < b)
+            && incarnations.len() <= INCARNATIONS_MAX;
+        is_valid.then_some(IncarnationHistory(incarnations)).ok_or(Malformed)
+    }
+}
+
+fn next_incarnation(incarnation: u64, random: u32) -> u64 {
+    incarnation.saturating_add(1).saturating_add(u64::from(random))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history_after(start_count: u32) -> IncarnationHistory {
+        let mut history = IncarnationHistory::default();
+        (0..start_count).for_each(|random| history.record_start(random));
+        history
+    }
+
+    #[test]
+    fn a_directory_knows_its_own_incarnations_but_not_those_of_its_copies() {
+        let mut original = history_after(3);
+        let mut copy = original.clone();
+        let before = original.current();
+        original.record_start(500);
+        copy.record_start(70);
+        copy.record_start(900);
+        assert!(original.current() > before && copy.knows(before) && original.knows(before));
+        assert!(
+            !copy.knows(original.current()),
+            "the copy does not know it, although the copy has had more starts"
+        );
+        assert!(!original.knows(copy.current()));
+        assert!(original.knows(original.current()) && original.knows(0));
+    }
+
+    #[test]
+    fn advancing_past_an_unknown_incarnation_exceeds_both_and_treats_both_as_known() {
+        for other in [1, 1_000] {
+            let mut history = history_after(2);
+            let before = history.current();
+            history.advance_past(other, 0);
+            assert!(history.knows(other) && history.knows(before));
+            assert!(history.current() > other.max(before) && !history.knows(history.current() + 1));
+            assert_eq!(IncarnationHistory::decode(&history.encode()), Ok(history));
+        }
+    }
+
+    #[test]
+    fn the_history_is_bounded_and_older_incarnations_count_as_known() {
+        let history = history_after(3_000);
+        let bytes = history.encode();
+        assert_eq!(bytes.len(), INCARNATIONS_MAX * 8);
+        assert!(history.knows(history_after(2).current()));
+        assert_eq!(IncarnationHistory::decode(&bytes[1..]), Err(Malformed));
+        assert_eq!(IncarnationHistory::decode(&[bytes, vec![0; 8]].concat()), Err(Malformed));
+    }
+}

@@ -1,0 +1,74 @@
+//! The Paxos acceptor: the promised ballot and accepted value of one disk, and their persistent encoding.
+//!
+//! ```text
+//! format: u8 = 1 | epoch: u64 | promised: ballot | accepted: option of { ballot | value }        as in the messages
+//! ```
+
+use super::message::{AcceptedValue, EpochBallot, PaxosRejection, accepted, put_accepted};
+use crate::wire::{Malformed, Reader, put_option};
+
+const FORMAT: u8 = 1;
+
+/// The acceptor state of one disk for one epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct AcceptorState {
+    pub(super) epoch: u64,
+    /// The acceptor rejects all lower ballots.
+    promised: EpochBallot,
+    accepted: Option<AcceptedValue>,
+}
+
+impl AcceptorState {
+    pub(super) fn new(epoch: u64) -> AcceptorState {
+        AcceptorState { epoch, ..AcceptorState::default() }
+    }
+
+    /// Promises `ballot` and returns the previously accepted value.
+    ///
+    /// Validation is skipped if there is such a value, because the proposer will have to adopt it or one
+    /// accepted later.
+    pub(super) fn promise(
+        &mut self,
+        ballot: EpochBallot,
+        value: Option<&[u8]>,
+        validate: &dyn Fn(&[u8]) -> Result<(), String>,
+    ) -> Result<Option<AcceptedValue>, PaxosRejection> {
+        self.check(ballot)?;
+        if let (Some(value), None) = (value, &self.accepted) {
+            validate(value).map_err(PaxosRejection::Invalid)?;
+        }
+        self.promised = ballot;
+        Ok(self.accepted.clone())
+    }
+
+    pub(super) fn accept(&mut self, ballot: EpochBallot, value: Vec<u8>) -> Result<(), PaxosRejection> {
+        self.check(ballot)?;
+        self.promised = ballot;
+        self.accepted = Some((ballot, value));
+        Ok(())
+    }
+
+    /// An equal ballot passes, because messages can be duplicated.
+    fn check(&self, ballot: EpochBallot) -> Result<(), PaxosRejection> {
+        if ballot < self.promised { Err(PaxosRejection::Promised(self.promised)) } else { Ok(()) }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = vec![FORMAT];
+        out.extend_from_slice(&self.epoch.to_le_bytes());
+        self.promised.encode(&mut out);
+        put_option(&mut out, self.accepted.as_ref(), put_accepted);
+        out
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<AcceptorState, Malformed> {
+        let reader = &mut Reader::new(bytes);
+        if reader.u8()? != FORMAT {
+            return Err(Malformed);
+        }
+        let (epoch, promised) = (reader.u64()?, EpochBallot::decode(reader)?);
+        let state = AcceptorState { epoch, promised, accepted: reader.option(accepted)? };
+        reader.end()?;
+        Ok(state)
+    }
+}

@@ -1,0 +1,325 @@
+//! Single-decree Paxos (Lamport, *Paxos Made Simple*, 2001): the cluster members agree on one value for each
+//! epoch.
+//!
+//! A proposer requests promises from all acceptors. It then asks them to accept the previously accepted value
+//! with the highest ballot, or its own value if there is none. A value that a majority accepts in one ballot
+//! is decided, and no later ballot can decide another. There is no distinguished leader: any proposer may
+//! complete another's proposal. Values are opaque bytes to this module.
+//!
+//! # Differences from the paper
+//! - **An acceptor is a disk**, not a node. A node that loses its disk has lost its promises. It returns with
+//!   a new disk ID and has no vote until the others decide to give it one. It may propose in the meantime.
+//! - **The acceptors change with each epoch.** The caller derives the next set from the decided value.
+//! - **Validation.** An acceptor rejects a proposal that it can tell is invalid. This happens in phase 1,
+//!   because the proposer may afterward have to adopt another value. A previously accepted value has already
+//!   been validated by a majority. An acceptor that holds one therefore skips validation, and once a promise
+//!   reveals one, the proposer repeats its prepare without a value. A value that may have been decided can
+//!   thus always be completed, even if it is no longer valid.
+//! - **Ballots** consist of a round and a [`Version`]. The paper requires ballot numbers that are unique
+//!   across proposers and restarts, which versions already are. The round lets a proposer outbid a clock that
+//!   was ahead.
+//!
+//! # Caller's obligations
+//! - Timestamp each proposal with the hybrid logical clock, which never repeats, even across restarts.
+//! - Perform [`PaxosEffect::Save`], and call [`Paxos::saved`] once the write is *durable*. Replies are withheld
+//!   until then. Only one save is in flight at a time, so saves cannot be reordered.
+//! - When a value is decided, persist the resulting topology, [`Paxos::enter_epoch`] the next epoch, and notify
+//!   the other nodes. This module does not disseminate decisions. It only reports lagging nodes
+//!   ([`PaxosEffect::SendTopology`]).
+//! - Retry failed proposals. Dueling proposers can outbid each other forever, so stagger the retries.
+//! - Choose a new disk ID when the data is lost, corrupted, or older than the state from which the node has
+//!   already replied ([`crate::incarnation`]).
+
+mod acceptor;
+mod message;
+mod proposal;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_storage::{Hlc, Version};
+
+use self::acceptor::AcceptorState;
+pub use self::message::{
+    AcceptedValue, EpochBallot, PaxosBody, PaxosMessage, PaxosRejection, REASON_BYTES_MAX, VALUE_BYTES_MAX,
+};
+pub use self::proposal::ProposalStatus;
+use self::proposal::{Next, Proposal};
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+use crate::wire::Malformed;
+
+/// The identity of an acceptor: a node together with the disk that it was registered with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Voter {
+    /// The node.
+    pub node: NodeId,
+    /// The disk ID under which the node was registered. It changes after each disk loss.
+    pub disk_id: u64,
+}
+
+/// An action for the caller to perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PaxosEffect {
+    /// Durably replace the acceptor's metadata record with these bytes, then call [`Paxos::saved`].
+    Save(Vec<u8>),
+    /// Send the message; drop it if there is no link.
+    Send {
+        /// The recipient, which is never this node.
+        to: NodeId,
+        /// The message to send.
+        message: PaxosMessage,
+    },
+    /// Send the topology to this node, which has missed the last decision.
+    SendTopology(NodeId),
+    /// The value is decided, permanently. It may differ from the value that this node proposed.
+    Decided {
+        /// The epoch.
+        epoch: u64,
+        /// The value.
+        value: Vec<u8>,
+    },
+    /// The proposal timed out, or too many acceptors rejected it. Another proposer may still get its value
+    /// decided.
+    Failed(ProposalStatus),
+}
+
+/// The value exceeds [`VALUE_BYTES_MAX`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a Paxos value of {0} bytes exceeds the limit of {VALUE_BYTES_MAX} bytes")]
+pub struct ValueTooLong(pub usize);
+
+/// One node's Paxos state: its acceptor, if it has a vote, and its current proposal, if any.
+#[derive(Debug)]
+pub struct Paxos {
+    me: Voter,
+    /// The epoch whose value is to be decided.
+    epoch: u64,
+    voters: BTreeSet<Voter>,
+    /// The acceptor state. It belongs to a later epoch if the persisted topology is older than it, and the
+    /// node then has no vote.
+    acceptor: AcceptorState,
+    /// Replies waiting for the next save: the latest one for each node.
+    pending_responses: BTreeMap<NodeId, PaxosMessage>,
+    /// Replies waiting for the save in flight.
+    saving: Option<BTreeMap<NodeId, PaxosMessage>>,
+    /// The round of the next ballot.
+    round: u64,
+    proposal: Option<Proposal>,
+}
+
+impl Paxos {
+    /// Starts Paxos on `me` for `epoch`, with `voters` as the acceptors. `saved` is the last persisted
+    /// acceptor state.
+    ///
+    /// # Errors
+    /// [`Malformed`] if `saved` is corrupt. The vote is then lost, as if the disk had been lost.
+    pub fn start(
+        me: Voter,
+        epoch: u64,
+        voters: BTreeSet<Voter>,
+        saved: Option<&[u8]>,
+    ) -> Result<Paxos, Malformed> {
+        let acceptor = saved.map(AcceptorState::decode).transpose()?.unwrap_or_default();
+        let (pending_responses, saving, proposal) = (BTreeMap::new(), None, None);
+        let mut paxos = Paxos { me, epoch, voters, acceptor, pending_responses, saving, round: 0, proposal };
+        paxos.reset_stale_acceptor();
+        Ok(paxos)
+    }
+
+    /// Advances to `epoch`. The previous epoch must be decided and its topology persisted. A pending proposal
+    /// is dropped without an effect.
+    ///
+    /// Does nothing unless `epoch` is later than the current epoch.
+    pub fn enter_epoch(&mut self, epoch: u64, voters: BTreeSet<Voter>) {
+        if epoch > self.epoch {
+            (self.epoch, self.voters) = (epoch, voters);
+            (self.round, self.proposal) = (0, None);
+            self.pending_responses.clear();
+            self.reset_stale_acceptor();
+        }
+    }
+
+    /// Proposes `value` for the current epoch, replacing this node's earlier proposal. Ends with
+    /// [`PaxosEffect::Decided`] or, by `deadline`, with [`PaxosEffect::Failed`].
+    ///
+    /// # Errors
+    /// [`ValueTooLong`] if `value` is too large. Nothing changes in that case.
+    pub fn propose(
+        &mut self,
+        stamp: Hlc,
+        deadline: MonoMicros,
+        value: Vec<u8>,
+        effects: &mut Vec<PaxosEffect>,
+    ) -> Result<(), ValueTooLong> {
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(ValueTooLong(value.len()));
+        }
+        let stamp = Version { hlc: stamp, node: self.me.node.0 };
+        let ballot = EpochBallot { round: self.round, stamp };
+        self.proposal = Some(Proposal::new(ballot, value.clone(), deadline));
+        self.broadcast(&PaxosBody::Prepare(Some(value)), effects);
+        Ok(())
+    }
+
+    /// The status of the current proposal, if any.
+    #[must_use]
+    pub fn status(&self) -> Option<ProposalStatus> {
+        self.proposal.as_ref().map(|proposal| proposal.status(&self.voters))
+    }
+
+    /// Fails the proposal if its deadline has passed. Call about once a second.
+    pub fn tick(&mut self, now: MonoMicros, effects: &mut Vec<PaxosEffect>) {
+        if self.proposal.as_ref().is_some_and(|proposal| proposal.deadline <= now) {
+            self.fail(effects);
+        }
+    }
+
+    /// Handles a message from an authenticated peer. `validate` validates a proposed value against this node's
+    /// knowledge, and returns the reason if it is invalid.
+    pub fn receive(
+        &mut self,
+        from: NodeId,
+        message: PaxosMessage,
+        validate: &dyn Fn(&[u8]) -> Result<(), String>,
+        effects: &mut Vec<PaxosEffect>,
+    ) {
+        let PaxosMessage { epoch, ballot, body } = message;
+        if epoch != self.epoch {
+            return match body {
+                PaxosBody::Promise { .. } | PaxosBody::Accepted { .. } | PaxosBody::Rejected(_) => {}
+                _ if epoch < self.epoch => effects.push(PaxosEffect::SendTopology(from)),
+                _ => self.send_body(from, ballot, PaxosBody::Behind, effects),
+            };
+        }
+        let disk_id = self.me.disk_id;
+        let response = match body {
+            PaxosBody::Prepare(_) | PaxosBody::Accept(_) if !self.has_vote() => Err(PaxosRejection::NoVote),
+            PaxosBody::Prepare(value) => {
+                let promise = self.acceptor.promise(ballot, value.as_deref(), validate);
+                promise.map(|accepted| PaxosBody::Promise { disk_id, accepted })
+            }
+            PaxosBody::Accept(value) => {
+                self.acceptor.accept(ballot, value).map(|()| PaxosBody::Accepted { disk_id })
+            }
+            PaxosBody::Behind => return,
+            response => return self.handle_response(from, ballot, response, effects),
+        };
+        match response {
+            Ok(body) => {
+                self.pending_responses.insert(from, PaxosMessage { epoch, ballot, body });
+                self.save(effects);
+            }
+            // A rejection changes no state, so it need not wait for a save.
+            Err(rejection) => self.send_body(from, ballot, PaxosBody::Rejected(rejection), effects),
+        }
+    }
+
+    /// Reports that the last requested save has finished. `is_durable` is false if it failed or may not
+    /// survive a crash.
+    pub fn saved(&mut self, is_durable: bool, effects: &mut Vec<PaxosEffect>) {
+        let responses = self.saving.take().unwrap_or_default();
+        for (to, message) in responses.into_iter().filter(|_| is_durable) {
+            self.send(to, message, effects);
+        }
+        self.save(effects);
+    }
+
+    fn has_vote(&self) -> bool {
+        self.acceptor.epoch == self.epoch && self.voters.contains(&self.me)
+    }
+
+    /// Discards the acceptor state of an earlier epoch.
+    fn reset_stale_acceptor(&mut self) {
+        if self.acceptor.epoch < self.epoch {
+            self.acceptor = AcceptorState::new(self.epoch);
+        }
+    }
+
+    fn send_body(
+        &mut self,
+        to: NodeId,
+        ballot: EpochBallot,
+        body: PaxosBody,
+        effects: &mut Vec<PaxosEffect>,
+    ) {
+        self.send(to, PaxosMessage { epoch: self.epoch, ballot, body }, effects);
+    }
+
+    fn save(&mut self, effects: &mut Vec<PaxosEffect>) {
+        if self.saving.is_none() && !self.pending_responses.is_empty() {
+            self.saving = Some(std::mem::take(&mut self.pending_responses));
+            effects.push(PaxosEffect::Save(self.acceptor.encode()));
+        }
+    }
+
+    /// Sends a message, or handles it directly if it is addressed to this node. A node does not validate its
+    /// own proposal.
+    fn send(&mut self, to: NodeId, message: PaxosMessage, effects: &mut Vec<PaxosEffect>) {
+        if to == self.me.node {
+            self.receive(to, message, &|_| Ok(()), effects);
+        } else {
+            effects.push(PaxosEffect::Send { to, message });
+        }
+    }
+
+    /// Sends a request to every acceptor that has not yet granted the current phase.
+    fn broadcast(&mut self, body: &PaxosBody, effects: &mut Vec<PaxosEffect>) {
+        let Some(proposal) = &self.proposal else { return };
+        let ballot = proposal.ballot;
+        let nodes = self.voters.iter().map(|voter| voter.node);
+        let pending: Vec<NodeId> = nodes.filter(|node| !proposal.has_granted(*node)).collect();
+        for to in pending {
+            self.send_body(to, ballot, body.clone(), effects);
+        }
+    }
+
+    /// Handles an acceptor's reply to this node's proposal.
+    fn handle_response(
+        &mut self,
+        from: NodeId,
+        ballot: EpochBallot,
+        response: PaxosBody,
+        effects: &mut Vec<PaxosEffect>,
+    ) {
+        if let PaxosBody::Rejected(PaxosRejection::Promised(later)) = &response {
+            self.round = self.round.max(later.round.saturating_add(1));
+        }
+        let (count, majority) = (self.voters.len(), self.voters.len() / 2 + 1);
+        let is_voter = |disk_id| self.voters.contains(&Voter { node: from, disk_id });
+        let Some(proposal) = self.proposal.as_mut().filter(|proposal| proposal.ballot == ballot) else {
+            return;
+        };
+        let next = match response {
+            PaxosBody::Promise { disk_id, accepted } if is_voter(disk_id) => {
+                proposal.promised(from, accepted, majority)
+            }
+            PaxosBody::Accepted { disk_id } if is_voter(disk_id) => proposal.accepted(from, majority),
+            PaxosBody::Rejected(rejection) => proposal.rejected(from, rejection, count, majority),
+            _ => Next::Wait,
+        };
+        match next {
+            Next::Wait => {}
+            Next::ResendPrepare => self.broadcast(&PaxosBody::Prepare(None), effects),
+            Next::Accept => {
+                let value = proposal.value.clone();
+                self.broadcast(&PaxosBody::Accept(value), effects);
+            }
+            Next::Decided => {
+                let value = std::mem::take(&mut proposal.value);
+                self.proposal = None;
+                effects.push(PaxosEffect::Decided { epoch: self.epoch, value });
+            }
+            Next::Failed => self.fail(effects),
+        }
+    }
+
+    fn fail(&mut self, effects: &mut Vec<PaxosEffect>) {
+        effects.extend(self.status().map(PaxosEffect::Failed));
+        self.proposal = None;
+    }
+}
+
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;

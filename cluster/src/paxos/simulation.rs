@@ -1,0 +1,430 @@
+//! Deterministic simulation of Paxos under faults. In each seeded world, one to seven nodes propose
+//! concurrently, crash at any point, lose disks and lag epochs behind, while the network delays, reorders,
+//! duplicates and drops messages.
+//!
+//! Safety: each epoch has one value, which was proposed for that epoch and validated by a majority. Liveness:
+//! after the faults stop, another epoch is decided in bounded time. Planted bugs show that the faults are
+//! severe enough.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use super::*;
+
+/// Default number of simulated worlds. `GYRE_PAXOS_WORLDS` overrides it.
+const WORLDS: u64 = 20_000;
+/// Number of worlds within which each planted bug must be found.
+const WORLDS_WITH_BUG: u64 = 20_000;
+const FAULTS_UNTIL_MS: u64 = 400;
+const TICK_MS: u64 = 10;
+/// Length of the time slice in which only one node proposes, after the faults stop.
+const SLICE_MS: u64 = 40;
+/// One time slice to learn the existing ballots, one to win, and one for messages still in flight.
+const SLICES_PER_NODE: u64 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    None,
+    /// Replies are sent before the save, so a crash loses an acceptor's promise.
+    RespondsBeforeSave,
+    /// A node that has lost its disk votes under its old disk ID.
+    LostDiskVotes,
+    /// The proposer ignores previously accepted values.
+    IgnoresAccepted,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SimEvent {
+    Tick(usize),
+    Start(usize),
+    Crash { node: usize, loses_disk: bool },
+    Saved { node: usize, incarnation: u64, record: Vec<u8> },
+    Arrive { from: usize, to: usize, bytes: Vec<u8> },
+    Topology { to: usize, epoch: u64 },
+}
+
+struct Node {
+    core: Option<Paxos>,
+    incarnation: u64,
+    disk_id: u64,
+    /// Persisted state: the topology epoch and the acceptor state.
+    epoch: u64,
+    vote: Option<Vec<u8>>,
+    /// How far the node's clock is ahead.
+    ahead_ms: u64,
+}
+
+/// A proposed value, which names the next epoch's acceptors.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Proposed {
+    number: u64,
+    proposer: u64,
+    /// Whether the value passes validation on every node.
+    is_always_valid: bool,
+    voters: BTreeSet<Voter>,
+}
+
+struct World {
+    random: fastrand::Rng,
+    bug: Bug,
+    now_ms: u64,
+    sequence: u64,
+    queue: BinaryHeap<Reverse<(u64, u64, SimEvent)>>,
+    nodes: Vec<Node>,
+    /// The acceptors of each epoch, starting at 0. The last epoch is undecided.
+    voters: Vec<BTreeSet<Voter>>,
+    decided: Vec<Vec<u8>>,
+    proposed: BTreeMap<(u64, Vec<u8>), Proposed>,
+    lost: BTreeSet<Voter>,
+    drop_percent: usize,
+    delay_ms: usize,
+    propose_percent: usize,
+    invalid_percent: u64,
+    /// The node whose proposal failed last, and why.
+    failed: Option<(usize, ProposalStatus)>,
+    error: Option<String>,
+}
+
+impl World {
+    fn new(seed: u64, bug: Bug) -> World {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let count = 1 + random.usize(..7);
+        let ahead = (random.usize(..3) == 0).then(|| random.usize(..count));
+        let node = |at| {
+            let ahead_ms = if ahead == Some(at) { 1 << 40 } else { 0 };
+            Node { core: None, incarnation: 0, disk_id: 1, epoch: 0, vote: None, ahead_ms }
+        };
+        let nodes: Vec<Node> = (0..count).map(node).collect();
+        let first = (0..=random.usize(..count)).map(|at| Voter { node: id(at), disk_id: 1 }).collect();
+        let mut world = World {
+            bug,
+            now_ms: 0,
+            sequence: 0,
+            queue: BinaryHeap::new(),
+            nodes,
+            voters: vec![first],
+            decided: Vec::new(),
+            proposed: BTreeMap::new(),
+            lost: BTreeSet::new(),
+            drop_percent: [0, 5, 30][random.usize(..3)],
+            delay_ms: [3, 20, 150][random.usize(..3)],
+            propose_percent: [2, 10, 40][random.usize(..3)],
+            invalid_percent: [0, 20, 60][random.usize(..3)],
+            failed: None,
+            error: None,
+            random,
+        };
+        let crashes = [0, 2, 8][world.random.usize(..3)];
+        for at in 0..count {
+            world.schedule(0, SimEvent::Start(at));
+            world.schedule(at as u64, SimEvent::Tick(at));
+            for _ in 0..crashes {
+                let (ms, loses_disk) = (world.random.usize(..400) as u64, world.random.bool());
+                world.schedule(ms, SimEvent::Crash { node: at, loses_disk });
+            }
+            world.schedule(FAULTS_UNTIL_MS, SimEvent::Start(at));
+        }
+        world
+    }
+
+    /// Runs to the end, or to the first invariant violation.
+    fn run(mut self) -> Result<usize, String> {
+        let end_ms = FAULTS_UNTIL_MS + 150 + SLICE_MS * SLICES_PER_NODE * self.nodes.len() as u64;
+        let mut decided_in_faults = None;
+        while let Some(Reverse((at, _, event))) = self.queue.pop() {
+            self.now_ms = at;
+            self.handle_event(event);
+            if let Some(error) = self.error {
+                return Err(error);
+            }
+            if !self.has_faults() {
+                let before = *decided_in_faults.get_or_insert(self.decided.len());
+                if self.decided.len() > before {
+                    return Ok(self.decided.len());
+                }
+            }
+            if at > end_ms {
+                break;
+            }
+        }
+        let (epoch, epochs) =
+            (self.decided.len(), self.nodes.iter().map(|node| node.epoch).collect::<Vec<_>>());
+        Err(format!(
+            "epoch {epoch} is not decided; the nodes know {epochs:?}; the last failure: {:?}",
+            self.failed
+        ))
+    }
+
+    fn schedule(&mut self, ms: u64, event: SimEvent) {
+        self.sequence += 1;
+        self.queue.push(Reverse((self.now_ms + ms, self.sequence, event)));
+    }
+
+    fn has_faults(&self) -> bool {
+        self.now_ms < FAULTS_UNTIL_MS
+    }
+
+    fn delay(&mut self) -> u64 {
+        let longest = if self.has_faults() { self.delay_ms } else { 3 };
+        1 + self.random.usize(..longest) as u64
+    }
+
+    fn handle_event(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Tick(at) => {
+                self.schedule(TICK_MS, SimEvent::Tick(at));
+                self.tick(at);
+            }
+            SimEvent::Start(at) => self.start(at),
+            SimEvent::Crash { node, loses_disk } => self.crash(node, loses_disk),
+            SimEvent::Saved { node, incarnation, record } => self.saved(node, incarnation, record),
+            SimEvent::Arrive { from, to, bytes } => self.arrive(from, to, &bytes),
+            SimEvent::Topology { to, epoch } => self.enter_epoch(to, epoch),
+        }
+    }
+
+    /// Completes a save, possibly with a failure, unless the node has crashed since requesting it.
+    fn saved(&mut self, at: usize, incarnation: u64, record: Vec<u8>) {
+        if self.nodes[at].incarnation != incarnation || self.nodes[at].core.is_none() {
+            return;
+        }
+        let is_durable = !self.has_faults() || self.random.usize(..50) > 0;
+        if is_durable {
+            self.nodes[at].vote = Some(record);
+        }
+        if self.bug != Bug::RespondsBeforeSave {
+            self.with_core(at, |core, effects| core.saved(is_durable, effects));
+        }
+    }
+
+    fn start(&mut self, at: usize) {
+        let node = &mut self.nodes[at];
+        if node.core.is_none() {
+            node.incarnation += 1;
+            let me = Voter { node: id(at), disk_id: node.disk_id };
+            let voters = self.voters[usize::try_from(node.epoch).unwrap()].clone();
+            node.core = Some(Paxos::start(me, node.epoch, voters, node.vote.as_deref()).unwrap());
+        }
+    }
+
+    fn crash(&mut self, at: usize, loses_disk: bool) {
+        self.nodes[at].core = None;
+        let pause = self.random.usize(..100) as u64;
+        self.schedule(pause, SimEvent::Start(at));
+        let me = Voter { node: id(at), disk_id: self.nodes[at].disk_id };
+        if loses_disk && self.can_lose(me) {
+            self.lost.insert(me);
+            // The node receives the topology from a random node.
+            let other = self.random.usize(..self.nodes.len());
+            let epoch = self.nodes[other].epoch;
+            let node = &mut self.nodes[at];
+            (node.vote, node.epoch) = (None, epoch);
+            if self.bug != Bug::LostDiskVotes {
+                node.disk_id += 1;
+            }
+        }
+    }
+
+    /// Whether losing `disk_id` leaves an intact majority in every acceptor set that still matters: those of
+    /// epochs that some node has yet to learn, and those proposed for the next epoch.
+    fn can_lose(&self, disk_id: Voter) -> bool {
+        let known = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
+        let open = self.decided.len() as u64;
+        let next = self.proposed.range((open, Vec::new())..).map(|(_, proposed)| &proposed.voters);
+        next.chain(&self.voters[known..]).all(|voters| {
+            let left = voters.iter().filter(|voter| **voter != disk_id && !self.lost.contains(voter));
+            left.count() > voters.len() / 2
+        })
+    }
+
+    fn enter_epoch(&mut self, at: usize, epoch: u64) {
+        let node = &mut self.nodes[at];
+        if let Some(core) = &mut node.core
+            && epoch > node.epoch
+        {
+            node.epoch = epoch;
+            core.enter_epoch(epoch, self.voters[usize::try_from(epoch).unwrap()].clone());
+        }
+    }
+
+    fn tick(&mut self, at: usize) {
+        let now = MonoMicros(0).plus_millis(self.now_ms);
+        self.with_core(at, |core, effects| core.tick(now, effects));
+        let count = self.nodes.len();
+        let may_propose = if self.has_faults() {
+            self.random.usize(..100) < self.propose_percent
+        } else {
+            let proposer = usize::try_from(self.now_ms / SLICE_MS).unwrap() % count;
+            let is_idle = self.nodes[at].core.as_ref().is_some_and(|core| core.status().is_none());
+            proposer == at && is_idle && self.now_ms % SLICE_MS < TICK_MS
+        };
+        if may_propose && self.nodes[at].core.is_some() {
+            self.propose(at, now);
+        }
+        if !self.has_faults() || self.random.usize(..10) == 0 {
+            let (to, epoch) = (self.random.usize(..count), self.nodes[at].epoch);
+            self.send_topology(to, epoch);
+        }
+    }
+
+    fn propose(&mut self, at: usize, now: MonoMicros) {
+        self.sequence += 1;
+        let (number, is_always_valid, epoch) = (self.sequence, !self.has_faults(), self.nodes[at].epoch);
+        let voters: Vec<Voter> = (0..self.nodes.len())
+            .map(|at| Voter { node: id(at), disk_id: self.nodes[at].disk_id })
+            .filter(|voter| !self.lost.contains(voter))
+            .collect();
+        if voters.is_empty() {
+            return;
+        }
+        let size = 1 + self.random.usize(..voters.len());
+        let voters = self.random.choose_multiple(voters, size).into_iter().collect();
+        let value = number.to_le_bytes().to_vec();
+        self.proposed
+            .insert((epoch, value.clone()), Proposed { number, proposer: id(at).0, is_always_valid, voters });
+        // A sequence number in the low bits makes each timestamp unique.
+        let stamp = Hlc(((self.now_ms + self.nodes[at].ahead_ms) << 16) + (number & 0xffff));
+        let timeout_ms =
+            if self.has_faults() { 10 + self.random.usize(..200) as u64 } else { SLICE_MS - TICK_MS };
+        self.with_core(at, |core, effects| {
+            core.propose(stamp, now.plus_millis(timeout_ms), value, effects).unwrap();
+        });
+    }
+
+    fn arrive(&mut self, from: usize, to: usize, bytes: &[u8]) {
+        let mut message = PaxosMessage::decode(bytes).expect("an encoded message decodes");
+        if let (Bug::IgnoresAccepted, PaxosBody::Promise { accepted, .. }) = (self.bug, &mut message.body) {
+            *accepted = None;
+        }
+        let (proposed, invalid_percent, epoch) =
+            (std::mem::take(&mut self.proposed), self.invalid_percent, message.epoch);
+        let validate = |value: &[u8]| {
+            let is_valid = proposed[&(epoch, value.to_vec())].is_valid_on(id(to), invalid_percent);
+            if is_valid { Ok(()) } else { Err("validation failed".to_string()) }
+        };
+        let mut effects = Vec::new();
+        if let Some(core) = &mut self.nodes[to].core {
+            core.receive(id(from), message, &validate, &mut effects);
+        }
+        self.proposed = proposed;
+        self.perform(to, effects);
+    }
+
+    fn with_core(&mut self, at: usize, call: impl FnOnce(&mut Paxos, &mut Vec<PaxosEffect>)) {
+        let mut effects = Vec::new();
+        if let Some(core) = &mut self.nodes[at].core {
+            call(core, &mut effects);
+        }
+        self.perform(at, effects);
+    }
+
+    fn perform(&mut self, at: usize, effects: Vec<PaxosEffect>) {
+        for effect in effects {
+            match effect {
+                PaxosEffect::Save(record) => {
+                    let (delay, incarnation) = (self.delay(), self.nodes[at].incarnation);
+                    self.schedule(delay, SimEvent::Saved { node: at, incarnation, record });
+                    if self.bug == Bug::RespondsBeforeSave {
+                        self.with_core(at, |core, effects| core.saved(true, effects));
+                    }
+                }
+                PaxosEffect::Send { to, message } => {
+                    assert_ne!(to, id(at), "a node must not send to itself");
+                    self.send(at, to, &message);
+                }
+                PaxosEffect::SendTopology(node) => self.send_topology(index(node), self.nodes[at].epoch),
+                PaxosEffect::Decided { epoch, value } => {
+                    self.decide(epoch, value);
+                    if !self.has_faults() || self.random.usize(..10) < 9 {
+                        self.enter_epoch(at, epoch + 1);
+                    }
+                }
+                PaxosEffect::Failed(status) => self.failed = Some((at, status)),
+            }
+        }
+    }
+
+    fn send(&mut self, from: usize, to: NodeId, message: &PaxosMessage) {
+        if self.has_faults() && self.random.usize(..100) < self.drop_percent {
+            return;
+        }
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        for _ in 0..=usize::from(self.random.usize(..20) == 0) {
+            let delay = self.delay();
+            self.schedule(delay, SimEvent::Arrive { from, to: index(to), bytes: bytes.clone() });
+        }
+    }
+
+    fn send_topology(&mut self, to: usize, epoch: u64) {
+        if !self.has_faults() || self.random.usize(..100) >= self.drop_percent {
+            let delay = self.delay();
+            self.schedule(delay, SimEvent::Topology { to, epoch });
+        }
+    }
+
+    fn decide(&mut self, epoch: u64, value: Vec<u8>) {
+        let at = usize::try_from(epoch).unwrap();
+        if let Some(decided) = self.decided.get(at) {
+            if *decided != value {
+                self.error = Some(format!("epoch {epoch} has two values"));
+            }
+            return;
+        }
+        let Some(proposed) = self.proposed.get(&(epoch, value.clone())) else {
+            self.error = Some(format!("the value of epoch {epoch} was never proposed"));
+            return;
+        };
+        let validators =
+            self.voters[at].iter().filter(|voter| proposed.is_valid_on(voter.node, self.invalid_percent));
+        if validators.count() <= self.voters[at].len() / 2 {
+            self.error = Some(format!("no majority validated the value of epoch {epoch}"));
+        }
+        self.voters.push(proposed.voters.clone());
+        self.decided.push(value);
+    }
+}
+
+impl Proposed {
+    fn is_valid_on(&self, node: NodeId, invalid_percent: u64) -> bool {
+        self.is_always_valid
+            || self.proposer == node.0
+            || fastrand::Rng::with_seed(self.number ^ (node.0 << 32)).u64(..100) >= invalid_percent
+    }
+}
+
+fn id(at: usize) -> NodeId {
+    NodeId(at as u64 + 1)
+}
+
+fn index(node: NodeId) -> usize {
+    usize::try_from(node.0 - 1).unwrap()
+}
+
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+#[test]
+fn each_epoch_has_one_value_and_progress_resumes_after_faults() {
+    let first = setting("GYRE_PAXOS_SEED", 0);
+    let mut epochs = 0;
+    for seed in first..first + setting("GYRE_PAXOS_WORLDS", WORLDS) {
+        match World::new(seed, Bug::None).run() {
+            Ok(decided) => epochs += decided,
+            Err(error) => panic!("failed with GYRE_PAXOS_SEED={seed}: {error}"),
+        }
+    }
+    eprintln!("{epochs} epochs were decided");
+}
+
+#[test]
+fn planted_bugs_are_detected() {
+    for bug in [Bug::RespondsBeforeSave, Bug::LostDiskVotes, Bug::IgnoresAccepted] {
+        let has_two_values =
+            |seed: &u64| World::new(*seed, bug).run().is_err_and(|error| error.contains("two values"));
+        let found = (0..WORLDS_WITH_BUG).find(has_two_values);
+        assert!(found.is_some(), "planted bug {bug:?} was not detected");
+        eprintln!("planted bug {bug:?} was detected with seed {found:?}");
+    }
+}

@@ -1,0 +1,231 @@
+//! Unit tests of individual Paxos properties. `simulation.rs` tests them together, under faults.
+
+use std::collections::VecDeque;
+
+use super::*;
+
+const DEADLINE: MonoMicros = MonoMicros(1_000);
+
+/// A fault-free cluster in which messages and saves complete immediately.
+struct Cluster {
+    nodes: Vec<Paxos>,
+    /// Nodes that are unreachable.
+    unresponsive: BTreeSet<NodeId>,
+    /// Nodes on which every value fails validation.
+    rejecting: BTreeSet<NodeId>,
+}
+
+fn voters(count: u64) -> BTreeSet<Voter> {
+    (1..=count).map(|node| Voter { node: NodeId(node), disk_id: 1 }).collect()
+}
+
+fn ballot(round: u64, clock: u64, node: u64) -> EpochBallot {
+    EpochBallot { round, stamp: Version { hlc: Hlc(clock), node } }
+}
+
+impl Cluster {
+    fn new(count: u64) -> Cluster {
+        let all = voters(count);
+        let nodes = all.iter().map(|me| Paxos::start(*me, 7, all.clone(), None).unwrap()).collect();
+        Cluster { nodes, unresponsive: BTreeSet::new(), rejecting: BTreeSet::new() }
+    }
+
+    fn node(&mut self, node: u64) -> &mut Paxos {
+        self.nodes.iter_mut().find(|paxos| paxos.me.node.0 == node).unwrap()
+    }
+
+    /// Has `node` propose `value`, and returns the outcome.
+    fn propose(&mut self, node: u64, clock: u64, value: &str) -> Vec<PaxosEffect> {
+        let mut effects = Vec::new();
+        self.node(node).propose(Hlc(clock), DEADLINE, value.into(), &mut effects).unwrap();
+        let mut outcome = Vec::new();
+        let mut pending: VecDeque<_> = effects.into_iter().map(|effect| (node, effect)).collect();
+        while let Some((at, effect)) = pending.pop_front() {
+            let (mut effects, mut receiver) = (Vec::new(), at);
+            match effect {
+                PaxosEffect::Save(_) => self.node(at).saved(true, &mut effects),
+                PaxosEffect::Send { to, message } if !self.unresponsive.contains(&to) => {
+                    receiver = to.0;
+                    let is_rejecting = self.rejecting.contains(&to);
+                    let validate =
+                        |_: &[u8]| if is_rejecting { Err("the node is alive".into()) } else { Ok(()) };
+                    self.node(receiver).receive(NodeId(at), message, &validate, &mut effects);
+                }
+                PaxosEffect::Send { .. } => {}
+                other => outcome.push(other),
+            }
+            pending.extend(effects.into_iter().map(|effect| (receiver, effect)));
+        }
+        outcome
+    }
+}
+
+fn decided(value: &str) -> Vec<PaxosEffect> {
+    vec![PaxosEffect::Decided { epoch: 7, value: value.into() }]
+}
+
+#[test]
+fn a_majority_decides_even_if_it_is_a_single_voter() {
+    assert_eq!(Cluster::new(1).propose(1, 10, "a"), decided("a"));
+    let mut three = Cluster::new(3);
+    three.unresponsive.insert(NodeId(3));
+    assert_eq!(three.propose(1, 10, "a"), decided("a"));
+    three.unresponsive.insert(NodeId(2));
+    assert_eq!(three.propose(1, 11, "b"), []);
+    let status = ProposalStatus { unresponsive: [NodeId(2), NodeId(3)].into(), rejected: BTreeMap::new() };
+    assert_eq!(three.node(1).status(), Some(status.clone()));
+    let mut effects = Vec::new();
+    three.node(1).tick(MonoMicros(999), &mut effects);
+    assert_eq!(effects, []);
+    three.node(1).tick(DEADLINE, &mut effects);
+    assert_eq!(effects, [PaxosEffect::Failed(status)]);
+}
+
+#[test]
+fn a_decided_value_is_adopted_even_if_it_now_fails_validation() {
+    let mut three = Cluster::new(3);
+    three.unresponsive.insert(NodeId(3));
+    assert_eq!(three.propose(1, 10, "a"), decided("a"));
+    three.unresponsive = [NodeId(1)].into();
+    three.rejecting = [NodeId(2), NodeId(3)].into();
+    assert_eq!(three.propose(2, 11, "b"), decided("a"));
+    assert_eq!(three.propose(3, 12, "c"), decided("a"));
+}
+
+#[test]
+fn a_proposal_that_a_majority_finds_invalid_fails_with_their_reasons() {
+    let mut three = Cluster::new(3);
+    three.rejecting = [NodeId(2)].into();
+    assert_eq!(three.propose(1, 10, "a"), decided("a"), "a minority cannot block a proposal");
+    let mut three = Cluster::new(3);
+    three.rejecting = [NodeId(2), NodeId(3)].into();
+    let outcome = three.propose(1, 10, "a");
+    let [PaxosEffect::Failed(status)] = outcome.as_slice() else { panic!("{outcome:?}") };
+    assert_eq!(status.rejected[&NodeId(3)], PaxosRejection::Invalid("the node is alive".into()));
+}
+
+#[test]
+fn a_ballot_from_a_fast_clock_is_outbid_on_retry() {
+    let mut three = Cluster::new(3);
+    let ahead = ballot(0, u64::MAX, 1);
+    for node in &mut three.nodes {
+        assert_eq!(node.acceptor.promise(ahead, None, &|_| Ok(())), Ok(None));
+    }
+    assert!(matches!(three.propose(2, 10, "b").as_slice(), [PaxosEffect::Failed(_)]));
+    assert_eq!(three.propose(2, 11, "b"), decided("b"));
+}
+
+#[test]
+fn a_node_that_lost_its_disk_may_propose_but_has_no_vote() {
+    let mut three = Cluster::new(3);
+    let returned = Voter { node: NodeId(3), disk_id: 2 };
+    three.nodes[2] = Paxos::start(returned, 7, voters(3), None).unwrap();
+    three.unresponsive = [NodeId(2)].into();
+    assert_eq!(three.propose(1, 10, "a"), []);
+    assert_eq!(three.node(1).status().unwrap().rejected, [(NodeId(3), PaxosRejection::NoVote)].into());
+    three.unresponsive.clear();
+    assert_eq!(three.propose(3, 11, "b"), decided("b"));
+
+    // A proposer also ignores promises made under the new disk ID.
+    let mut one = Paxos::start(Voter { node: NodeId(1), disk_id: 1 }, 7, voters(3), None).unwrap();
+    let mut effects = Vec::new();
+    one.propose(Hlc(5), DEADLINE, b"c".to_vec(), &mut effects).unwrap();
+    one.saved(true, &mut effects);
+    effects.clear();
+    for (disk_id, accepts) in [(2, 0), (1, 2)] {
+        let body = PaxosBody::Promise { disk_id, accepted: None };
+        let promise = PaxosMessage { epoch: 7, ballot: ballot(0, 5, 1), body };
+        one.receive(NodeId(3), promise, &|_| Ok(()), &mut effects);
+        let sent = effects.iter().filter(|effect| matches!(effect, PaxosEffect::Send { .. })).count();
+        assert_eq!(sent, accepts, "disk {disk_id}");
+    }
+}
+
+#[test]
+fn a_promise_is_persisted_before_it_is_sent_and_survives_a_restart() {
+    let (me, mut effects) = (Voter { node: NodeId(1), disk_id: 1 }, Vec::new());
+    let mut voter = Paxos::start(me, 7, voters(3), None).unwrap();
+    let prepare = |clock, node| {
+        let body = PaxosBody::Prepare(Some(b"a".to_vec()));
+        PaxosMessage { epoch: 7, ballot: ballot(0, clock, node), body }
+    };
+    voter.receive(NodeId(2), prepare(20, 2), &|_| Ok(()), &mut effects);
+    voter.receive(NodeId(3), prepare(30, 3), &|_| Ok(()), &mut effects);
+    assert!(matches!(effects.as_slice(), [PaxosEffect::Save(_)]), "one save at a time: {effects:?}");
+    effects.clear();
+    voter.saved(false, &mut effects);
+    let [PaxosEffect::Save(record)] = effects.as_slice() else {
+        panic!("a failed save must not release replies")
+    };
+    let mut restarted = Paxos::start(me, 7, voters(3), Some(record)).unwrap();
+    let record = record.clone();
+    effects.clear();
+    voter.saved(true, &mut effects);
+    assert!(matches!(effects.as_slice(), [PaxosEffect::Send { to: NodeId(3), .. }]), "{effects:?}");
+
+    effects.clear();
+    restarted.receive(NodeId(2), prepare(29, 2), &|_| Ok(()), &mut effects);
+    let body = PaxosBody::Rejected(PaxosRejection::Promised(ballot(0, 30, 3)));
+    let message = PaxosMessage { epoch: 7, ballot: ballot(0, 29, 2), body };
+    assert_eq!(effects, [PaxosEffect::Send { to: NodeId(2), message }]);
+    assert_eq!(Paxos::start(me, 7, voters(3), Some(&record[1..])).err(), Some(Malformed));
+    let older = Paxos::start(me, 6, voters(3), Some(&record)).unwrap();
+    assert!(!older.has_vote(), "the topology is older than the vote");
+}
+
+#[test]
+fn a_lagging_node_is_sent_the_topology() {
+    let mut three = Cluster::new(3);
+    three.node(1).enter_epoch(8, voters(3));
+    three.node(1).enter_epoch(7, voters(1));
+    assert_eq!(
+        three.propose(2, 10, "a"),
+        [vec![PaxosEffect::SendTopology(NodeId(2)); 2], decided("a")].concat()
+    );
+    assert_eq!(
+        three.propose(1, 11, "b"),
+        [PaxosEffect::SendTopology(NodeId(2)), PaxosEffect::SendTopology(NodeId(3))]
+    );
+}
+
+#[test]
+fn messages_round_trip_and_truncated_or_padded_input_is_rejected() {
+    let (ballot, value, disk_id) = (ballot(3, 4, 5), vec![7; 9], 6);
+    let contents = [
+        PaxosBody::Prepare(None),
+        PaxosBody::Prepare(Some(value.clone())),
+        PaxosBody::Promise { disk_id, accepted: Some((ballot, value.clone())) },
+        PaxosBody::Accept(value),
+        PaxosBody::Accepted { disk_id },
+        PaxosBody::Rejected(PaxosRejection::Promised(ballot)),
+        PaxosBody::Rejected(PaxosRejection::NoVote),
+        PaxosBody::Rejected(PaxosRejection::Invalid("é".repeat(REASON_BYTES_MAX / 2))),
+        PaxosBody::Behind,
+    ];
+    for body in contents {
+        let message = PaxosMessage { epoch: 7, ballot, body };
+        let mut bytes = Vec::new();
+        message.encode(&mut bytes);
+        assert_eq!(PaxosMessage::decode(&bytes), Ok(message));
+        (0..bytes.len()).for_each(|end| assert_eq!(PaxosMessage::decode(&bytes[..end]), Err(Malformed)));
+        bytes.push(0);
+        assert_eq!(PaxosMessage::decode(&bytes), Err(Malformed));
+    }
+}
+
+#[test]
+fn oversized_values_are_rejected_and_oversized_reasons_truncated() {
+    let mut one = Cluster::new(1);
+    let long = vec![0; VALUE_BYTES_MAX + 1];
+    let result = one.node(1).propose(Hlc(1), DEADLINE, long.clone(), &mut Vec::new());
+    assert_eq!(result, Err(ValueTooLong(VALUE_BYTES_MAX + 1)));
+    let read_back = |body| {
+        let mut bytes = Vec::new();
+        PaxosMessage { epoch: 7, ballot: ballot(0, 1, 1), body }.encode(&mut bytes);
+        PaxosMessage::decode(&bytes).map(|message| message.body)
+    };
+    assert_eq!(read_back(PaxosBody::Accept(long)), Err(Malformed));
+    let reason = |text: String| PaxosBody::Rejected(PaxosRejection::Invalid(text));
+    let (long, truncated) = (format!("a{}", "é".repeat(200)), format!("a{}", "é".repeat(127)));
+    assert_eq!(read_back(reason(long)), Ok(reason(truncated)));
+}

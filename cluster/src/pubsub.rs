@@ -1,0 +1,283 @@
+//! Pub/sub routing: local subscriptions, and the cluster-wide directory of subscribers.
+//!
+//! A node tracks the subscriptions of its own clients. It announces a channel's subscriber count to the
+//! replicas of the channel's slot, and its patterns to all nodes. A published message therefore goes to one
+//! replica of its channel, and from there once to each node that has a subscriber, regardless of the cluster
+//! size.
+//!
+//! Announcements are deltas, sent in order over each worker's link. After a reconnect or a ring change, the
+//! worker resends its full state. Until a node has completed this resync, it is sent every message, so an
+//! incomplete directory never causes a missed message.
+
+mod local;
+mod message;
+mod remote;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use gyre_storage::key::{murmur3_128, slot_of};
+
+pub use message::{PubSubMessage, PubSubResponse};
+pub use remote::AnnouncementSource;
+
+use crate::node::NodeId;
+use crate::ring::Ring;
+use crate::tracking::TrackingClientId;
+
+use local::LocalSubscriptions;
+use remote::RemoteSubscriptions;
+
+/// A reference-counted channel name or pattern.
+pub type ChannelName = Arc<[u8]>;
+
+/// The kind of a subscription. Each kind is a separate namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SubscriptionKind {
+    /// `SUBSCRIBE`, `PUBLISH`.
+    Channel,
+    /// `PSUBSCRIBE`: all channels that match a pattern.
+    Pattern,
+    /// `SSUBSCRIBE`, `SPUBLISH`.
+    Shard,
+}
+
+/// One `T` for each [`SubscriptionKind`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ByKind<T> {
+    pub channels: T,
+    pub patterns: T,
+    pub shards: T,
+}
+
+impl<T> ByKind<T> {
+    pub fn get(&self, kind: SubscriptionKind) -> &T {
+        match kind {
+            SubscriptionKind::Channel => &self.channels,
+            SubscriptionKind::Pattern => &self.patterns,
+            SubscriptionKind::Shard => &self.shards,
+        }
+    }
+
+    pub fn get_mut(&mut self, kind: SubscriptionKind) -> &mut T {
+        match kind {
+            SubscriptionKind::Channel => &mut self.channels,
+            SubscriptionKind::Pattern => &mut self.patterns,
+            SubscriptionKind::Shard => &mut self.shards,
+        }
+    }
+}
+
+/// A subscription name as announced to other nodes.
+///
+/// A hash is enough for a channel, because the subscribers' node knows the full name. After a hash collision,
+/// one extra node receives the message and drops it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Topic {
+    Channel(u128),
+    Pattern(ChannelName),
+}
+
+impl Topic {
+    pub fn new(kind: SubscriptionKind, name: &[u8]) -> Topic {
+        match kind {
+            SubscriptionKind::Channel => Topic::Channel(murmur3_128(name)),
+            SubscriptionKind::Shard => Topic::Channel(!murmur3_128(name)),
+            SubscriptionKind::Pattern => Topic::Pattern(name.into()),
+        }
+    }
+}
+
+/// The recipients of a published message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Recipients {
+    /// Number of known recipients. A client counts once for each matching subscription.
+    pub clients: usize,
+    /// The other nodes to forward the message to, in ascending order.
+    pub nodes: Vec<NodeId>,
+    /// The local recipients, as returned by [`PubSubRouter::local_subscribers`].
+    pub local: Vec<SubscriberGroup>,
+}
+
+/// The clients that receive a message through the same channel or pattern subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubscriberGroup {
+    /// The matching pattern, or `None` for a subscription to the channel itself.
+    pub pattern: Option<ChannelName>,
+    pub subscribers: Vec<TrackingClientId>,
+}
+
+/// This node has reached its memory limit for subscriptions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SubscriptionLimitError;
+
+/// A node's pub/sub routing state. See the [module](self).
+#[derive(Default)]
+pub struct PubSubRouter {
+    route: PubSubRoute,
+    local: LocalSubscriptions,
+    remote: RemoteSubscriptions,
+}
+
+/// The ring that assigns channels to nodes.
+pub struct PubSubRoute {
+    /// This node.
+    pub local_node: NodeId,
+    pub ring: Arc<Ring>,
+    /// Identifies the ring: rings with the same epoch are equal.
+    pub epoch: u64,
+}
+
+impl Default for PubSubRoute {
+    fn default() -> PubSubRoute {
+        PubSubRoute { local_node: NodeId(0), ring: Arc::new(Ring::empty()), epoch: 0 }
+    }
+}
+
+impl PubSubRoute {
+    /// All other ring members.
+    fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.ring.members().iter().copied().filter(|node| *node != self.local_node)
+    }
+}
+
+impl PubSubRouter {
+    /// Switches to `route`.
+    pub fn set_route(&mut self, route: PubSubRoute) {
+        self.route = route;
+        self.remote.update_unsynced(&self.route);
+    }
+
+    /// The epoch of the current route.
+    pub fn epoch(&self) -> u64 {
+        self.route.epoch
+    }
+
+    /// The nodes that track the subscribers of channel `name`, in order of preference. Empty until there is a
+    /// ring.
+    pub fn replicas(&self, name: &[u8]) -> &[NodeId] {
+        self.route.ring.replicas(slot_of(name))
+    }
+
+    /// The other nodes to which this node must announce its subscriber count for `name`.
+    pub fn announcement_targets(&self, kind: SubscriptionKind, name: &[u8]) -> Vec<NodeId> {
+        match kind {
+            SubscriptionKind::Pattern => self.route.peers().collect(),
+            SubscriptionKind::Channel | SubscriptionKind::Shard => {
+                let replicas = self.replicas(name).iter().copied();
+                replicas.filter(|node| *node != self.route.local_node).collect()
+            }
+        }
+    }
+
+    /// Subscribes `subscriber` to `name` if `is_subscribed`, and unsubscribes it otherwise. Returns whether anything
+    /// changed.
+    pub fn set_subscription(
+        &mut self,
+        subscriber: TrackingClientId,
+        kind: SubscriptionKind,
+        name: &[u8],
+        is_subscribed: bool,
+    ) -> Result<bool, SubscriptionLimitError> {
+        if is_subscribed {
+            self.local.subscribe(subscriber, kind, name)
+        } else {
+            Ok(self.local.unsubscribe(subscriber, kind, name))
+        }
+    }
+
+    /// The subscriptions of `subscriber`.
+    pub fn names_of(&self, subscriber: TrackingClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
+        self.local.names_of(subscriber, kind)
+    }
+
+    /// The locally subscribed names that match `pattern`.
+    pub fn names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
+        self.local.names(kind, pattern)
+    }
+
+    /// The number of locally subscribed names of each kind.
+    pub fn counts(&self) -> ByKind<usize> {
+        self.local.counts()
+    }
+
+    /// The number of distinct patterns in the cluster.
+    pub fn patterns(&self) -> usize {
+        let mut all = self.local.names(SubscriptionKind::Pattern, b"*");
+        all.extend(self.remote.patterns());
+        all.sort_unstable();
+        all.dedup();
+        all.len()
+    }
+
+    /// The local recipients of a message on `channel`, in delivery order.
+    pub fn local_subscribers(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
+        self.local.subscribers_by_name(kind, channel)
+    }
+
+    /// The recipients of a message on `channel`. If this node is not a replica of the channel, the message
+    /// goes to all nodes.
+    pub fn recipients(&self, kind: SubscriptionKind, channel: &[u8]) -> Recipients {
+        let local = self.local.subscribers_by_name(kind, channel);
+        let clients = local.iter().map(|group| group.subscribers.len()).sum();
+        let mut recipients = Recipients { clients, nodes: Vec::new(), local };
+        self.remote.add_to(&mut recipients, kind, channel);
+        if self.replicas(channel).contains(&self.route.local_node) {
+            recipients.nodes.extend(self.remote.unsynced());
+        } else {
+            recipients.nodes.extend(self.route.peers().chain(self.remote.linked()));
+        }
+        recipients.nodes.sort_unstable();
+        recipients.nodes.dedup();
+        recipients
+    }
+
+    /// The number of subscribers of channel `name`, excluding patterns. Complete only on a replica of the
+    /// channel.
+    pub fn count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
+        self.local.count(kind, name) + self.remote.count(&Topic::new(kind, name))
+    }
+
+    /// Resyncs one worker's subscriptions to node `to`. `is_on_worker` selects that worker's clients.
+    ///
+    /// `send` returns `false` if a step cannot be sent. The resync then stops, and `to` continues to treat
+    /// this node's subscriptions as unknown and to forward every message to it.
+    pub fn resync(
+        &self,
+        to: NodeId,
+        (worker, workers): (u16, u16),
+        is_on_worker: impl Fn(TrackingClientId) -> bool,
+        mut send: impl FnMut(&PubSubMessage<'_>) -> bool,
+    ) {
+        let is_relevant =
+            |kind, name: &[u8]| kind == SubscriptionKind::Pattern || self.replicas(name).contains(&to);
+        let mut is_sent = send(&PubSubMessage::ResyncStart);
+        self.local.for_each(|kind, name, subscribers| {
+            if is_sent && is_relevant(kind, name) {
+                let delta = subscribers.iter().filter(|subscriber| is_on_worker(**subscriber)).count();
+                let delta = i32::try_from(delta).unwrap_or(i32::MAX);
+                is_sent = delta == 0
+                    || send(&PubSubMessage::SubscriberDelta { topic: Topic::new(kind, name), delta });
+            }
+        });
+        if is_sent {
+            send(&PubSubMessage::ResyncEnd { epoch: self.route.epoch, worker, workers });
+        }
+    }
+
+    /// Applies an announcement that node `from` sent over `source`: the start of a resync, a subscriber count
+    /// delta, or the end of a resync. Other steps are ignored.
+    pub fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
+        self.remote.apply(source, from, message);
+        if matches!(message, PubSubMessage::ResyncStart | PubSubMessage::ResyncEnd { .. }) {
+            self.remote.update_unsynced(&self.route);
+        }
+    }
+
+    /// Drops the announcements received over `source`, which has closed.
+    pub fn remove_source(&mut self, source: AnnouncementSource) {
+        self.remote.remove_source(source);
+        self.remote.update_unsynced(&self.route);
+    }
+}

@@ -1,0 +1,169 @@
+//! The subscriptions of this node's clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_collections::glob;
+
+use super::{ByKind, ChannelName, SubscriberGroup, SubscriptionKind, SubscriptionLimitError};
+use crate::tracking::TrackingClientId;
+
+/// Limit on the accounted size of all subscriptions of a node.
+const BYTES_MAX: usize = 256 << 20;
+/// Accounted size of one subscription, excluding its name.
+const SUBSCRIPTION_BYTES: usize = 128;
+
+#[derive(Default)]
+pub(super) struct LocalSubscriptions {
+    subscribers_by_name: ByKind<BTreeMap<ChannelName, BTreeSet<TrackingClientId>>>,
+    names: BTreeMap<TrackingClientId, ByKind<BTreeSet<ChannelName>>>,
+    bytes: usize,
+}
+
+impl LocalSubscriptions {
+    pub(super) fn subscribe(
+        &mut self,
+        subscriber: TrackingClientId,
+        kind: SubscriptionKind,
+        name: &[u8],
+    ) -> Result<bool, SubscriptionLimitError> {
+        let by_name = self.subscribers_by_name.get_mut(kind);
+        if by_name.get(name).is_some_and(|subscribers| subscribers.contains(&subscriber)) {
+            return Ok(false);
+        }
+        let bytes = self.bytes + name.len() + SUBSCRIPTION_BYTES;
+        if bytes > BYTES_MAX {
+            return Err(SubscriptionLimitError);
+        }
+        self.bytes = bytes;
+        let name: ChannelName =
+            by_name.get_key_value(name).map_or_else(|| name.into(), |(name, _)| ChannelName::clone(name));
+        by_name.entry(ChannelName::clone(&name)).or_default().insert(subscriber);
+        self.names.entry(subscriber).or_default().get_mut(kind).insert(name);
+        Ok(true)
+    }
+
+    pub(super) fn unsubscribe(
+        &mut self,
+        subscriber: TrackingClientId,
+        kind: SubscriptionKind,
+        name: &[u8],
+    ) -> bool {
+        let by_name = self.subscribers_by_name.get_mut(kind);
+        let Some(subscribers) = by_name.get_mut(name) else { return false };
+        if !subscribers.remove(&subscriber) {
+            return false;
+        }
+        if subscribers.is_empty() {
+            by_name.remove(name);
+        }
+        if let Some(names) = self.names.get_mut(&subscriber) {
+            names.get_mut(kind).remove(name);
+            if names.channels.is_empty() && names.patterns.is_empty() && names.shards.is_empty() {
+                self.names.remove(&subscriber);
+            }
+        }
+        self.bytes -= name.len() + SUBSCRIPTION_BYTES;
+        true
+    }
+
+    pub(super) fn names_of(&self, subscriber: TrackingClientId, kind: SubscriptionKind) -> Vec<ChannelName> {
+        self.names.get(&subscriber).map(|names| names.get(kind).iter().cloned().collect()).unwrap_or_default()
+    }
+
+    pub(super) fn names(&self, kind: SubscriptionKind, pattern: &[u8]) -> Vec<ChannelName> {
+        let names = self.subscribers_by_name.get(kind).keys();
+        names.filter(|name| glob::matches(pattern, name)).cloned().collect()
+    }
+
+    pub(super) fn counts(&self) -> ByKind<usize> {
+        let ByKind { channels, patterns, shards } = &self.subscribers_by_name;
+        ByKind { channels: channels.len(), patterns: patterns.len(), shards: shards.len() }
+    }
+
+    pub(super) fn count(&self, kind: SubscriptionKind, name: &[u8]) -> usize {
+        self.subscribers_by_name.get(kind).get(name).map_or(0, BTreeSet::len)
+    }
+
+    pub(super) fn subscribers_by_name(&self, kind: SubscriptionKind, channel: &[u8]) -> Vec<SubscriberGroup> {
+        let group = |pattern, subscribers: &BTreeSet<TrackingClientId>| SubscriberGroup {
+            pattern,
+            subscribers: subscribers.iter().copied().collect(),
+        };
+        let by_name =
+            self.subscribers_by_name.get(kind).get(channel).map(|subscribers| group(None, subscribers));
+        let patterns = self.subscribers_by_name.patterns.iter().filter(|_| kind == SubscriptionKind::Channel);
+        let matching = patterns.filter(|(pattern, _)| glob::matches(pattern, channel));
+        by_name
+            .into_iter()
+            .chain(
+                matching.map(|(pattern, subscribers)| group(Some(ChannelName::clone(pattern)), subscribers)),
+            )
+            .collect()
+    }
+
+    /// Visits each name with its subscribers.
+    pub(super) fn for_each(
+        &self,
+        mut visit: impl FnMut(SubscriptionKind, &[u8], &BTreeSet<TrackingClientId>),
+    ) {
+        for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
+            self.subscribers_by_name
+                .get(kind)
+                .iter()
+                .for_each(|(name, subscribers)| visit(kind, name, subscribers));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subscription_memory_is_limited_and_freed_on_unsubscribe() {
+        let (mut local, subscriber) = (LocalSubscriptions::default(), TrackingClientId(1));
+        let long = vec![b'x'; BYTES_MAX / 2];
+        assert_eq!(local.subscribe(subscriber, SubscriptionKind::Channel, &long), Ok(true));
+        assert_eq!(
+            local.subscribe(subscriber, SubscriptionKind::Channel, &long),
+            Ok(false),
+            "already subscribed"
+        );
+        assert_eq!(
+            local.subscribe(TrackingClientId(2), SubscriptionKind::Pattern, &long),
+            Err(SubscriptionLimitError)
+        );
+        assert_eq!(local.names_of(TrackingClientId(2), SubscriptionKind::Pattern), []);
+        assert!(local.unsubscribe(subscriber, SubscriptionKind::Channel, &long));
+        assert_eq!(local.subscribe(TrackingClientId(2), SubscriptionKind::Pattern, &long), Ok(true));
+        assert!(local.unsubscribe(TrackingClientId(2), SubscriptionKind::Pattern, &long));
+        assert_eq!((local.bytes, local.names.len(), local.counts()), (0, 0, ByKind::default()));
+    }
+
+    #[test]
+    fn a_client_gets_a_message_once_per_matching_subscription() {
+        let mut local = LocalSubscriptions::default();
+        for (subscriber, kind, name) in [
+            (1, SubscriptionKind::Channel, "news"),
+            (2, SubscriptionKind::Channel, "news"),
+            (1, SubscriptionKind::Pattern, "n*"),
+            (1, SubscriptionKind::Pattern, "x*"),
+            (3, SubscriptionKind::Shard, "news"),
+        ] {
+            local.subscribe(TrackingClientId(subscriber), kind, name.as_bytes()).unwrap();
+        }
+        let subscribers = |kind| -> Vec<(Option<ChannelName>, Vec<TrackingClientId>)> {
+            local
+                .subscribers_by_name(kind, b"news")
+                .into_iter()
+                .map(|one| (one.pattern, one.subscribers))
+                .collect()
+        };
+        let by_pattern = (Some(ChannelName::from(&b"n*"[..])), vec![TrackingClientId(1)]);
+        assert_eq!(
+            subscribers(SubscriptionKind::Channel),
+            [(None, vec![TrackingClientId(1), TrackingClientId(2)]), by_pattern]
+        );
+        assert_eq!(subscribers(SubscriptionKind::Shard), [(None, vec![TrackingClientId(3)])]);
+    }
+}

@@ -1,0 +1,176 @@
+//! Pub/sub messages between nodes, and their encoding.
+
+use gyre_storage::varint;
+
+use super::{ChannelName, SubscriptionKind, Topic};
+use crate::wire::{Malformed, Reader, put_varint};
+
+/// A pub/sub announcement or request from one node to another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PubSubMessage<'a> {
+    /// Starts a resync: discard all earlier announcements on this link.
+    ResyncStart,
+    /// The sending worker's subscriber count for `topic` has changed by `delta`.
+    SubscriberDelta { topic: Topic, delta: i32 },
+    /// Ends a resync: `worker`, one of `workers`, has announced everything that the ring of `epoch` requires.
+    ResyncEnd { epoch: u64, worker: u16, workers: u16 },
+    /// A barrier: reply with [`PubSubResponse::Done`] after applying all earlier announcements.
+    Barrier,
+    /// Forward the message to all subscribers. The reply is [`PubSubResponse::Number`], the number of recipients.
+    Publish { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
+    /// Deliver the message to local subscribers. The reply, if requested, is [`PubSubResponse::Done`].
+    Deliver { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
+    /// Requests the subscriber count of `name`. The reply is [`PubSubResponse::Number`].
+    Count { kind: SubscriptionKind, name: &'a [u8] },
+    /// Requests the receiver's subscribed names that match `pattern`. The reply is [`PubSubResponse::Names`].
+    Names { kind: SubscriptionKind, pattern: &'a [u8] },
+}
+
+/// The reply to a [`PubSubMessage`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PubSubResponse {
+    Done,
+    Number(u64),
+    Names(Vec<ChannelName>),
+}
+
+mod code {
+    pub(super) const RESYNC_START: u8 = 0;
+    pub(super) const CHANNEL: u8 = 1;
+    pub(super) const PATTERN: u8 = 2;
+    pub(super) const RESYNC_END: u8 = 3;
+    pub(super) const BARRIER: u8 = 4;
+    pub(super) const PUBLISH: u8 = 5;
+    pub(super) const DELIVER: u8 = 6;
+    pub(super) const COUNT: u8 = 7;
+    pub(super) const NAMES: u8 = 8;
+
+    pub(super) const DONE: u8 = 0;
+    pub(super) const NUMBER: u8 = 1;
+}
+
+impl<'a> PubSubMessage<'a> {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match self {
+            PubSubMessage::ResyncStart => out.push(code::RESYNC_START),
+            PubSubMessage::SubscriberDelta { topic: Topic::Channel(hash), delta } => {
+                out.push(code::CHANNEL);
+                out.extend_from_slice(&delta.to_le_bytes());
+                out.extend_from_slice(&hash.to_le_bytes());
+            }
+            PubSubMessage::SubscriberDelta { topic: Topic::Pattern(pattern), delta } => {
+                out.push(code::PATTERN);
+                out.extend_from_slice(&delta.to_le_bytes());
+                out.extend_from_slice(pattern);
+            }
+            PubSubMessage::ResyncEnd { epoch, worker, workers } => {
+                out.push(code::RESYNC_END);
+                out.extend_from_slice(&epoch.to_le_bytes());
+                out.extend_from_slice(&worker.to_le_bytes());
+                out.extend_from_slice(&workers.to_le_bytes());
+            }
+            PubSubMessage::Barrier => out.push(code::BARRIER),
+            PubSubMessage::Publish { kind, channel, payload } => {
+                put_request(&mut out, code::PUBLISH, *kind, channel, payload);
+            }
+            PubSubMessage::Deliver { kind, channel, payload } => {
+                put_request(&mut out, code::DELIVER, *kind, channel, payload);
+            }
+            PubSubMessage::Count { kind, name } => put_request(&mut out, code::COUNT, *kind, &[], name),
+            PubSubMessage::Names { kind, pattern } => put_request(&mut out, code::NAMES, *kind, &[], pattern),
+        }
+        out
+    }
+
+    /// Decodes a step that occupies all of `bytes`.
+    pub fn decode(bytes: &'a [u8]) -> Result<PubSubMessage<'a>, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let code = reader.u8()?;
+        let message = match code {
+            code::RESYNC_START => PubSubMessage::ResyncStart,
+            code::CHANNEL => {
+                let delta = i32::from_le_bytes(reader.array()?);
+                PubSubMessage::SubscriberDelta { topic: Topic::Channel(reader.u128()?), delta }
+            }
+            code::PATTERN => {
+                let delta = i32::from_le_bytes(reader.array()?);
+                PubSubMessage::SubscriberDelta { topic: Topic::Pattern(reader.rest().into()), delta }
+            }
+            code::RESYNC_END => PubSubMessage::ResyncEnd {
+                epoch: reader.u64()?,
+                worker: reader.u16()?,
+                workers: reader.u16()?,
+            },
+            code::BARRIER => PubSubMessage::Barrier,
+            code::PUBLISH | code::DELIVER | code::COUNT | code::NAMES => {
+                let kind = kind_of(reader.u8()?)?;
+                let channel = read_bytes(&mut reader)?;
+                let last = reader.rest();
+                match code {
+                    code::PUBLISH => PubSubMessage::Publish { kind, channel, payload: last },
+                    code::DELIVER => PubSubMessage::Deliver { kind, channel, payload: last },
+                    code::COUNT => PubSubMessage::Count { kind, name: last },
+                    _ => PubSubMessage::Names { kind, pattern: last },
+                }
+            }
+            _ => return Err(Malformed),
+        };
+        reader.end().map(|()| message)
+    }
+}
+
+impl PubSubResponse {
+    pub fn encode(&self) -> Vec<u8> {
+        match self {
+            PubSubResponse::Done => vec![code::DONE],
+            PubSubResponse::Number(number) => [&[code::NUMBER][..], &number.to_le_bytes()].concat(),
+            PubSubResponse::Names(names) => {
+                let mut out = vec![code::NAMES];
+                for name in names {
+                    put_varint(&mut out, name.len() as u64);
+                    out.extend_from_slice(name);
+                }
+                out
+            }
+        }
+    }
+
+    /// Decodes a reply that occupies all of `bytes`.
+    pub fn decode(bytes: &[u8]) -> Result<PubSubResponse, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let response = match reader.u8()? {
+            code::DONE => PubSubResponse::Done,
+            code::NUMBER => PubSubResponse::Number(reader.u64()?),
+            code::NAMES => {
+                let mut names = Vec::new();
+                while reader.end().is_err() {
+                    names.push(read_bytes(&mut reader)?.into());
+                }
+                PubSubResponse::Names(names)
+            }
+            _ => return Err(Malformed),
+        };
+        reader.end().map(|()| response)
+    }
+}
+
+fn put_request(out: &mut Vec<u8>, code: u8, kind: SubscriptionKind, channel: &[u8], last: &[u8]) {
+    out.reserve(2 + varint::length(channel.len() as u64) + channel.len() + last.len());
+    out.extend([code, kind as u8]);
+    put_varint(out, channel.len() as u64);
+    out.extend_from_slice(channel);
+    out.extend_from_slice(last);
+}
+
+fn kind_of(code: u8) -> Result<SubscriptionKind, Malformed> {
+    [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard]
+        .into_iter()
+        .find(|kind| *kind as u8 == code)
+        .ok_or(Malformed)
+}
+
+fn read_bytes<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Malformed> {
+    let length = usize::try_from(reader.varint()?).map_err(|_| Malformed)?;
+    reader.bytes(length)
+}

@@ -1,0 +1,147 @@
+//! The subscriptions that other nodes have announced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
+
+use gyre_collections::glob;
+
+use super::{ChannelName, PubSubMessage, PubSubRoute, Recipients, SubscriptionKind, Topic};
+use crate::coordinator::LinkId;
+use crate::node::NodeId;
+
+/// Identifies an incoming stream of announcements: the index of the local worker, and its link.
+pub type AnnouncementSource = (usize, LinkId);
+
+#[derive(Default)]
+pub(super) struct RemoteSubscriptions {
+    sources: BTreeMap<AnnouncementSource, Announcements>,
+    /// Subscriber counts by topic and source.
+    counts: BTreeMap<(Topic, AnnouncementSource), i64>,
+    /// Nodes that may have subscribers that were not announced to this node.
+    unsynced: Vec<NodeId>,
+}
+
+/// The announcements received over one link.
+struct Announcements {
+    from: NodeId,
+    topics: BTreeSet<Topic>,
+    /// Set by a completed resync: its ring epoch, the sending worker, and the sender's number of workers.
+    complete: Option<(u64, u16, u16)>,
+}
+
+impl RemoteSubscriptions {
+    pub(super) fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
+        match message {
+            PubSubMessage::ResyncStart => self.remove_source(source),
+            PubSubMessage::SubscriberDelta { topic, delta } => {
+                let announcements = self.announcements(source, from);
+                announcements.topics.insert(topic.clone());
+                let count = self.counts.entry((topic.clone(), source)).or_default();
+                *count = count.saturating_add(i64::from(*delta));
+                if *count == 0 {
+                    self.counts.remove(&(topic.clone(), source));
+                    self.announcements(source, from).topics.remove(topic);
+                }
+            }
+            PubSubMessage::ResyncEnd { epoch, worker, workers } => {
+                self.announcements(source, from).complete = Some((*epoch, *worker, *workers));
+            }
+            _ => {}
+        }
+    }
+
+    fn announcements(&mut self, source: AnnouncementSource, from: NodeId) -> &mut Announcements {
+        let empty = || Announcements { from, topics: BTreeSet::new(), complete: None };
+        self.sources.entry(source).or_insert_with(empty)
+    }
+
+    pub(super) fn remove_source(&mut self, source: AnnouncementSource) {
+        let topics =
+            self.sources.remove(&source).map(|announcements| announcements.topics).unwrap_or_default();
+        for topic in topics {
+            self.counts.remove(&(topic, source));
+        }
+    }
+
+    /// Recomputes the nodes that have not completed a resync for the epoch of `route`.
+    pub(super) fn update_unsynced(&mut self, route: &PubSubRoute) {
+        let mut complete = BTreeMap::<NodeId, (BTreeSet<u16>, u16)>::new();
+        for announcements in self.sources.values() {
+            if let Some((epoch, worker, workers)) = announcements.complete
+                && epoch == route.epoch
+            {
+                let (synced_workers, needed) = complete.entry(announcements.from).or_default();
+                synced_workers.insert(worker);
+                *needed = workers;
+            }
+        }
+        let is_synced = |node: &NodeId| {
+            complete
+                .get(node)
+                .is_some_and(|(synced_workers, needed)| synced_workers.len() >= usize::from(*needed))
+        };
+        let mut unsynced: Vec<NodeId> = route.peers().chain(self.linked()).collect();
+        unsynced.retain(|node| !is_synced(node));
+        self.unsynced = unsynced;
+    }
+
+    pub(super) fn unsynced(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.unsynced.iter().copied()
+    }
+
+    /// The nodes that have announced anything.
+    pub(super) fn linked(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.sources.values().map(|announcements| announcements.from)
+    }
+
+    /// The number of remote subscribers of exactly `topic`.
+    pub(super) fn count(&self, topic: &Topic) -> usize {
+        self.subscribers_of(topic).map(|(_, count)| count).sum()
+    }
+
+    fn subscribers_of(&self, topic: &Topic) -> impl Iterator<Item = (NodeId, usize)> {
+        let (first, last) = ((topic.clone(), FIRST), (topic.clone(), LAST));
+        self.counts.range(first..=last).map(|((_, source), count)| self.node_and_count(source, *count))
+    }
+
+    fn node_and_count(&self, source: &AnnouncementSource, count: i64) -> (NodeId, usize) {
+        let from = self.sources.get(source).map_or(NodeId(0), |announcements| announcements.from);
+        (from, usize::try_from(count).unwrap_or(0))
+    }
+
+    /// All patterns, each with its source and subscriber count.
+    fn all_patterns(&self) -> impl Iterator<Item = (&ChannelName, &AnnouncementSource, i64)> {
+        let first = (Topic::Pattern(ChannelName::default()), FIRST);
+        self.counts.range((Included(first), Unbounded)).filter_map(|((topic, source), count)| match topic {
+            Topic::Pattern(pattern) => Some((pattern, source, *count)),
+            Topic::Channel(_) => None,
+        })
+    }
+
+    pub(super) fn patterns(&self) -> impl Iterator<Item = ChannelName> + '_ {
+        self.all_patterns().map(|(pattern, ..)| ChannelName::clone(pattern))
+    }
+
+    /// Adds the nodes that have matching subscribers, and their subscriber counts, to `recipients`.
+    pub(super) fn add_to(&self, recipients: &mut Recipients, kind: SubscriptionKind, channel: &[u8]) {
+        let topic = Topic::new(kind, channel);
+        let mut add = |(node, count)| {
+            recipients.nodes.push(node);
+            recipients.clients += count;
+        };
+        self.subscribers_of(&topic).for_each(&mut add);
+        // Many nodes have the same patterns. Equal patterns are adjacent, so each is matched only once.
+        let mut last: Option<(&ChannelName, bool)> = None;
+        for (pattern, source, count) in self.all_patterns().filter(|_| kind == SubscriptionKind::Channel) {
+            let known = last.filter(|(known, _)| *known == pattern);
+            let (_, is_match) =
+                *last.insert(known.unwrap_or_else(|| (pattern, glob::matches(pattern, channel))));
+            if is_match {
+                add(self.node_and_count(source, count));
+            }
+        }
+    }
+}
+
+const FIRST: AnnouncementSource = (0, LinkId(0));
+const LAST: AnnouncementSource = (usize::MAX, LinkId(u64::MAX));

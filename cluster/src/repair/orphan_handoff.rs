@@ -1,0 +1,250 @@
+//! Handoff of orphaned rows: handles slots that are marked for repair on a node that does not replicate them.
+//!
+//! Such a mark arises when the node was a fallback for replicas that were down and had no space for hints, or
+//! when it coordinated a write and no node could be asked to hold a hint. Its rows may then exist nowhere
+//! else, and the replicas of the slot may differ.
+//!
+//! The node sends all of its records in these slots to every replica, which stores the rows that it lacks. It
+//! then has every replica mark the slots, so that they run anti-entropy with each other even if this node
+//! fails, and deletes its own rows and marks. The handoff starts once all replicas of a slot are up, except
+//! expired members, which rejoin empty and get the rows from the others. Records with one of this node's own
+//! counter or sibling cells are kept, as in hinted handoff (see [`crate::hints`]); sending them again is
+//! harmless.
+
+use std::time::Duration;
+
+use gyre_storage::tree::PrefixRange;
+use gyre_storage::{Hlc, Slot, SlotRun, is_same_process};
+
+use super::compare::split_at_page_end;
+use super::message::RepairMessage;
+use super::transfer::{Transfers, remaining_requests};
+use super::work::{KeyRecord, KeyRequest, LISTS_MAX, RepairWork, WorkOutput, count_rows};
+use super::{Repair, RepairEffect, Requester, WorkId};
+use crate::actor::has_own_cell;
+use crate::node::NodeId;
+use crate::time::MonoMicros;
+
+/// Timeout of a handoff, renewed whenever records or marks are sent; and the pause after a failure.
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+enum HandoffStep {
+    Idle,
+    /// Listing the local keys.
+    List {
+        ranges: Vec<PrefixRange>,
+    },
+    Load {
+        requests: Vec<KeyRequest>,
+    },
+    /// Sending the records to the replica at index `to`.
+    Send {
+        entries: Vec<KeyRecord>,
+        to: usize,
+    },
+    /// Having the replica at index `to` mark the slots.
+    Mark {
+        to: usize,
+    },
+}
+
+/// The handoff of a group of slots with the same replicas.
+#[derive(Debug)]
+pub(super) struct OrphanHandoff {
+    slots: Vec<(Slot, Hlc)>,
+    replicas: Vec<NodeId>,
+    /// Ranges not yet listed.
+    ranges: Vec<PrefixRange>,
+    requests: Transfers,
+    step: HandoffStep,
+    id: u64,
+    /// The peer whose reply is outstanding; `None` for a local step.
+    awaited_peer: Option<NodeId>,
+    pub(super) deadline: MonoMicros,
+}
+
+/// A sorted replica set and its marked slots.
+type Group = (Vec<NodeId>, Vec<(Slot, Hlc)>);
+
+impl OrphanHandoff {
+    pub(super) fn needs(&self, replica: NodeId) -> bool {
+        self.replicas.contains(&replica)
+    }
+
+    pub(super) fn waits_for(&self, peer: NodeId, id: u64) -> bool {
+        self.id == id && self.awaited_peer == Some(peer)
+    }
+}
+
+impl Repair {
+    /// Starts a handoff for the first group of marked slots whose replicas are all up.
+    pub(super) fn start_handoff(&mut self, now: MonoMicros) {
+        if self.orphan_handoff.is_some() || now < self.handoff_paused_until {
+            return;
+        }
+        let orphaned = self.marks.iter().filter(|(slot, _)| !self.own_slots.contains(**slot));
+        let mut group: Option<Group> = None;
+        for (&slot, mark) in orphaned {
+            let all = self.ring.replicas(slot).iter().copied();
+            let mut replicas: Vec<NodeId> =
+                all.filter(|replica| !self.expired_members.contains(replica)).collect();
+            replicas.sort_unstable();
+            let is_reachable = !replicas.is_empty() && replicas.iter().all(|&replica| self.is_up(replica));
+            match &mut group {
+                None if is_reachable => group = Some((replicas, vec![(slot, mark.clock)])),
+                Some((group_replicas, slots)) if *group_replicas == replicas && slots.len() < LISTS_MAX => {
+                    slots.push((slot, mark.clock));
+                }
+                _ => {}
+            }
+        }
+        let Some((replicas, slots)) = group else { return };
+        let range = |&(slot, _): &(Slot, Hlc)| SlotRun { first: slot, last: slot }.prefixes();
+        self.orphan_handoff = Some(OrphanHandoff {
+            ranges: slots.iter().map(range).collect(),
+            slots,
+            replicas,
+            requests: Transfers::default(),
+            step: HandoffStep::Idle,
+            id: 0,
+            awaited_peer: None,
+            deadline: now + HANDOFF_TIMEOUT,
+        });
+    }
+
+    /// Starts the next step, unless one is outstanding.
+    pub(super) fn advance_handoff(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
+        let Some(handoff) = &mut self.orphan_handoff else { return };
+        if !matches!(handoff.step, HandoffStep::Idle) {
+            return;
+        }
+        if !self.rate_limiter.has_tokens(now) {
+            return self.is_throttled = true;
+        }
+        if let Some((requests, _)) = handoff.requests.take() {
+            self.rate_limiter.charge_records(requests.iter().map(|request| request.hashes.len()).sum());
+            handoff.step = HandoffStep::Load { requests: requests.clone() };
+            return self.start_handoff_step(None, RepairWork::Fetch(requests), effects);
+        }
+        if !handoff.ranges.is_empty() {
+            let ranges = std::mem::take(&mut handoff.ranges);
+            handoff.step = HandoffStep::List { ranges: ranges.clone() };
+            return self.start_handoff_step(None, RepairWork::Keys(ranges), effects);
+        }
+        self.mark_next(now, 0, effects);
+    }
+
+    fn start_handoff_step(
+        &mut self,
+        peer: Option<NodeId>,
+        work: RepairWork,
+        effects: &mut Vec<RepairEffect>,
+    ) {
+        let id = self.next_id();
+        if let Some(handoff) = &mut self.orphan_handoff {
+            (handoff.id, handoff.awaited_peer) = (id, peer);
+        }
+        match peer {
+            Some(peer) => self.send(peer, &RepairMessage::Request { id, work }, effects),
+            None => {
+                effects.push(RepairEffect::Work { work_id: WorkId(Requester::OrphanHandoff { id }), work });
+            }
+        }
+    }
+
+    pub(super) fn on_handoff_work_done(
+        &mut self,
+        now: MonoMicros,
+        id: u64,
+        output: Option<WorkOutput>,
+        effects: &mut Vec<RepairEffect>,
+    ) {
+        if self
+            .orphan_handoff
+            .as_ref()
+            .is_none_or(|handoff| handoff.id != id || handoff.awaited_peer.is_some())
+        {
+            return;
+        }
+        self.on_handoff_output(now, output, effects);
+    }
+
+    /// Handles the result of the outstanding step; `None` if it failed or was rejected.
+    pub(super) fn on_handoff_output(
+        &mut self,
+        now: MonoMicros,
+        output: Option<WorkOutput>,
+        effects: &mut Vec<RepairEffect>,
+    ) {
+        let Some(handoff) = &mut self.orphan_handoff else { return };
+        match (std::mem::replace(&mut handoff.step, HandoffStep::Idle), output) {
+            (HandoffStep::List { ranges }, Some(WorkOutput::Keys { lists, next })) => {
+                let (covered, rest) = split_at_page_end(&ranges, next);
+                handoff.ranges = rest;
+                let request = |(range, list): (PrefixRange, Vec<super::KeyEntry>)| {
+                    KeyRequest::new(range, list.into_iter().map(|entry| entry.hash).collect())
+                };
+                let requests = covered.into_iter().zip(lists).map(request);
+                handoff.requests.add(requests.filter(|request| !request.hashes.is_empty()));
+            }
+            (HandoffStep::Load { requests }, Some(WorkOutput::Records { entries, next })) => {
+                handoff.requests.requeue(remaining_requests(&requests, next, &entries), false);
+                if !entries.is_empty() {
+                    self.send_next(now, entries, 0, effects);
+                }
+            }
+            (HandoffStep::Send { entries, to }, Some(WorkOutput::Merged(_))) => {
+                self.send_next(now, entries, to + 1, effects);
+            }
+            (HandoffStep::Mark { to }, Some(WorkOutput::Marked)) => self.mark_next(now, to + 1, effects),
+            _ => self.abort_handoff(now),
+        }
+    }
+
+    /// Sends `entries` to the replica at index `to`. After the last replica, deletes them locally.
+    fn send_next(
+        &mut self,
+        now: MonoMicros,
+        entries: Vec<KeyRecord>,
+        to: usize,
+        effects: &mut Vec<RepairEffect>,
+    ) {
+        let Some(handoff) = &mut self.orphan_handoff else { return };
+        handoff.deadline = now + HANDOFF_TIMEOUT;
+        let Some(&replica) = handoff.replicas.get(to) else {
+            let is_own = |actor| is_same_process(actor, self.config.actor);
+            let deletable: Vec<KeyRecord> =
+                entries.into_iter().filter(|entry| !has_own_cell(&entry.record, is_own)).collect();
+            if !deletable.is_empty() {
+                effects.push(RepairEffect::DeleteRecords(deletable));
+            }
+            return;
+        };
+        self.totals.rows_sent += count_rows(&entries);
+        handoff.step = HandoffStep::Send { entries: entries.clone(), to };
+        self.start_handoff_step(Some(replica), RepairWork::Merge(entries), effects);
+    }
+
+    /// Has the replica at index `to` mark the slots. After the last replica, clears the local marks.
+    fn mark_next(&mut self, now: MonoMicros, to: usize, effects: &mut Vec<RepairEffect>) {
+        let Some(handoff) = &mut self.orphan_handoff else { return };
+        handoff.deadline = now + HANDOFF_TIMEOUT;
+        let slots = handoff.slots.clone();
+        let Some(&replica) = handoff.replicas.get(to) else {
+            self.orphan_handoff = None;
+            self.unmark(&slots);
+            self.totals.orphaned_slots += slots.len() as u64;
+            return effects.push(RepairEffect::ClearMarks(slots));
+        };
+        handoff.step = HandoffStep::Mark { to };
+        self.start_handoff_step(Some(replica), RepairWork::Mark(slots), effects);
+    }
+
+    /// Aborts the handoff. It restarts from the beginning after a pause.
+    pub(super) fn abort_handoff(&mut self, now: MonoMicros) {
+        self.orphan_handoff = None;
+        self.handoff_paused_until = now + RETRY_DELAY;
+    }
+}

@@ -1,0 +1,96 @@
+//! The anti-entropy rate limiter: one token bucket for everything that a node sends, receives or lists, as
+//! initiator and on behalf of peers.
+
+use crate::time::MonoMicros;
+
+/// Cost of sending or storing a record, in tokens. Listing a key and comparing a subrange cost a fraction of
+/// it.
+const RECORD_COST: i64 = 64;
+/// Cost of listing a key, which reads it.
+const KEY_COST: i64 = 8;
+/// Cost of comparing a subrange, which reads a few digests.
+const SUBRANGE_COST: i64 = 1;
+/// The bucket holds one second's tokens divided by this, which limits the burst after a pause.
+const BURST_DIVISOR: i64 = 10;
+const MICROS_PER_SECOND: i64 = 1_000_000;
+
+/// A token bucket that can go into debt. A step may start whenever the level is positive, so it may cost more
+/// than the capacity.
+#[derive(Debug)]
+pub(super) struct RateLimiter {
+    /// Records per second.
+    rate: i64,
+    /// The level, in millionths of a token.
+    tokens: i64,
+    refilled_at: MonoMicros,
+}
+
+impl RateLimiter {
+    pub(super) fn new(rate: u32, now: MonoMicros) -> RateLimiter {
+        RateLimiter { rate: i64::from(rate.max(1)), tokens: 0, refilled_at: now }
+    }
+
+    pub(super) fn set_rate(&mut self, rate: u32) {
+        self.rate = i64::from(rate.max(1));
+    }
+
+    /// Refills the bucket and returns whether a step may start.
+    pub(super) fn has_tokens(&mut self, now: MonoMicros) -> bool {
+        let elapsed = i64::try_from(now.micros_since(self.refilled_at)).unwrap_or(i64::MAX);
+        self.refilled_at = self.refilled_at.max(now);
+        let tokens_per_second = self.rate.saturating_mul(RECORD_COST);
+        let capacity = tokens_per_second.saturating_mul(MICROS_PER_SECOND) / BURST_DIVISOR;
+        self.tokens = self.tokens.saturating_add(elapsed.saturating_mul(tokens_per_second)).min(capacity);
+        self.tokens > 0
+    }
+
+    pub(super) fn charge_records(&mut self, count: usize) {
+        self.charge(count, RECORD_COST);
+    }
+
+    pub(super) fn charge_keys(&mut self, count: usize) {
+        self.charge(count, KEY_COST);
+    }
+
+    pub(super) fn charge_subranges(&mut self, count: usize) {
+        self.charge(count, SUBRANGE_COST);
+    }
+
+    fn charge(&mut self, count: usize, unit_cost: i64) {
+        let cost = i64::try_from(count)
+            .unwrap_or(i64::MAX)
+            .saturating_mul(unit_cost)
+            .saturating_mul(MICROS_PER_SECOND);
+        self.tokens = self.tokens.saturating_sub(cost);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_steps_do_not_exceed_the_rate() {
+        let mut rate_limiter = RateLimiter::new(1_000, MonoMicros(0));
+        let mut sent = 0;
+        for ms in 1..=10_000u64 {
+            if rate_limiter.has_tokens(MonoMicros(ms * 1_000)) {
+                rate_limiter.charge_records(256);
+                sent += 256;
+            }
+        }
+        assert!((9_700..=10_400).contains(&sent), "ten seconds at 1,000 records/s: {sent}");
+    }
+
+    #[test]
+    fn the_burst_after_an_idle_period_is_limited() {
+        let mut rate_limiter = RateLimiter::new(1_000, MonoMicros(0));
+        let later = MonoMicros(3_600_000_000);
+        let mut sent = 0;
+        while rate_limiter.has_tokens(later) {
+            rate_limiter.charge_records(10);
+            sent += 10;
+        }
+        assert_eq!(sent, 100, "the burst is limited to 100 ms of tokens");
+    }
+}

@@ -1,0 +1,526 @@
+//! The initiator's side of an anti-entropy session: two nodes compare their shared slots and send each other
+//! the rows that differ.
+//!
+//! The slots are processed in *portions*. For each portion, both sides compute the Merkle digests of its
+//! ranges. Ranges that differ are split and compared again, depth first, until they hold only a few keys,
+//! which are then listed. Differing keys are transferred in bounded steps, newer rows first.
+//!
+//! The steps of one level run in random order. Another session of either node may have reached the same
+//! portion, and if both used the same order, a node that lacks rows would receive them twice.
+//!
+//! A range is never compared again after its keys are sent, and a key is sent at most once in each direction,
+//! so concurrent writes cannot keep a portion from completing. It is complete when both sides hold everything
+//! that either held at its start. Its slots are then verified as of that time, even if a later portion fails.
+
+use gyre_storage::tree::{PrefixRange, RangeDigest};
+use gyre_storage::{BucketDigests, ElementId, Hlc, Slot, SlotRun, SlotSet};
+
+use super::block_order::{BLOCK_SLOTS, BlockOrder};
+use super::compare::{Batch, Task, batches, difference, split_at_page_end, task};
+use super::message::RepairRejection;
+use super::rate_limiter::RateLimiter;
+use super::transfer::{Transfers, remaining_requests};
+use super::work::{
+    ElementsRequest, KEYS_MAX, KeyEntry, KeyRecord, KeyRequest, LargeKey, RepairWork, Split, WorkOutput,
+    count_keys, count_rows,
+};
+use crate::time::MonoMicros;
+
+/// Number of slots in the first portion. A portion never spans blocks.
+const PORTION_SLOTS_FIRST: usize = 256;
+/// Approximate number of keys per portion, which bounds the rehashing in one step on either side. Reduced
+/// after a timeout.
+pub(super) const PORTION_KEYS_MAX: u64 = 1 << 16;
+pub(super) const PORTION_KEYS_MIN: u64 = 1 << 10;
+
+/// Why an anti-entropy session was aborted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RepairError {
+    /// The peer is down, or has restarted.
+    #[error("the peer is down or has restarted")]
+    PeerLost,
+    /// The peer did not reply in time.
+    #[error("the peer did not respond in time")]
+    TimedOut,
+    /// The peer rejected a request.
+    #[error("the peer rejected a request: {0}")]
+    Rejected(RepairRejection),
+    /// A reply did not match its request.
+    #[error("the peer's response does not match the request")]
+    UnexpectedResponse,
+    /// This node's store failed.
+    #[error("this node's store failed")]
+    Storage,
+    #[error("the ring has changed")]
+    RingChanged,
+}
+
+/// Transfer statistics of an anti-entropy session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransferStats {
+    /// Rows received from the peer.
+    pub rows_pulled: u64,
+    /// Rows sent to the peer.
+    pub rows_pushed: u64,
+    /// Keys that the peer listed.
+    pub keys_listed: u64,
+    /// Ranges whose digests were compared.
+    pub ranges_compared: u64,
+}
+
+/// The next action of a session.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Next {
+    /// Wait for an outstanding result.
+    Wait,
+    /// Wait for the rate limiter.
+    Throttled,
+    /// Run a step locally, on the peer, or on both.
+    Run {
+        /// The local step.
+        local: Option<RepairWork>,
+        /// The peer's step.
+        remote: Option<RepairWork>,
+    },
+    /// These slots are in sync as of `clock`. Notify the peer.
+    Verified {
+        runs: Vec<SlotRun>,
+        /// A time before either side read its rows.
+        clock: Hlc,
+        /// The id of the peer's process.
+        process_id: u64,
+    },
+    /// All slots are done.
+    Done,
+}
+
+/// The outstanding step.
+#[derive(Debug)]
+enum PendingStep {
+    Idle,
+    Digests {
+        splits: Vec<Split>,
+        ours: Option<Vec<RangeDigest>>,
+        theirs: Option<Vec<RangeDigest>>,
+    },
+    /// The initiator lists its keys first, so that it requests no more from the peer than it can compare.
+    ListLocal {
+        ranges: Vec<PrefixRange>,
+    },
+    ListRemote {
+        ranges: Vec<PrefixRange>,
+        ours: Vec<Vec<KeyEntry>>,
+    },
+    /// The peer's page covered less than the local one, so the local keys are listed again.
+    ListAgain {
+        ranges: Vec<PrefixRange>,
+        theirs: Vec<Vec<KeyEntry>>,
+    },
+    /// Both sides compute the bucket digests of a large collection.
+    BucketDigests {
+        key: LargeKey,
+        first: Option<BucketDigests>,
+    },
+    Elements(ElementsRequest),
+    Fetch {
+        requests: Vec<KeyRequest>,
+        is_second_round: bool,
+    },
+    Store {
+        entries: Vec<KeyRecord>,
+        is_second_round: bool,
+    },
+    Load {
+        requests: Vec<KeyRequest>,
+        is_second_round: bool,
+    },
+    Send {
+        requests: Vec<KeyRequest>,
+        is_second_round: bool,
+    },
+}
+
+/// Slots that are compared together.
+#[derive(Debug)]
+struct Portion {
+    slots: SlotSet,
+    /// The local and the peer's clock, each taken before that side read its rows.
+    clock: Hlc,
+    peer_clock: Option<Hlc>,
+    /// A stack of pending batches.
+    todo: Vec<Batch>,
+    pulls: Transfers,
+    pushes: Transfers,
+    /// A stack of large collections that differ.
+    large: Vec<LargeKey>,
+    /// Pending transfers of the current large collection; `true` means a pull.
+    elements: Vec<(ElementsRequest, bool)>,
+    keys: u64,
+}
+
+/// An anti-entropy session in progress.
+#[derive(Debug)]
+pub(super) struct RepairSession {
+    /// Slots not yet assigned to a portion.
+    remaining: SlotSet,
+    block_order: BlockOrder,
+    random: fastrand::Rng,
+    total: usize,
+    portion: Option<Portion>,
+    portion_slots: usize,
+    portion_keys_max: u64,
+    step: PendingStep,
+    process_id: Option<u64>,
+    pub(super) stats: TransferStats,
+    pub(super) started: MonoMicros,
+}
+
+impl RepairSession {
+    /// Starts a session over `slots`, in the block order of `block_order` and in portions of about
+    /// `portion_keys_max` keys. `random` shuffles the steps within a portion.
+    pub(super) fn new(
+        slots: SlotSet,
+        block_order: BlockOrder,
+        random: fastrand::Rng,
+        portion_keys_max: u64,
+        now: MonoMicros,
+    ) -> RepairSession {
+        RepairSession {
+            total: slots.len(),
+            remaining: slots,
+            block_order,
+            random,
+            portion: None,
+            portion_slots: PORTION_SLOTS_FIRST,
+            portion_keys_max,
+            step: PendingStep::Idle,
+            process_id: None,
+            stats: TransferStats::default(),
+            started: now,
+        }
+    }
+
+    /// The number of completed slots, and the total.
+    pub(super) fn progress(&self) -> (usize, usize) {
+        let in_progress = self.portion.as_ref().map_or(0, |portion| portion.slots.len());
+        (self.total - self.remaining.len() - in_progress, self.total)
+    }
+
+    /// Whether the session has yet to complete `slot`.
+    pub(super) fn covers(&self, slot: Slot) -> bool {
+        self.remaining.contains(slot)
+            || self.portion.as_ref().is_some_and(|portion| portion.slots.contains(slot))
+    }
+
+    /// The slots not yet assigned to a portion. The session will cover everything that they hold now.
+    pub(super) fn remaining(&self) -> &SlotSet {
+        &self.remaining
+    }
+
+    /// The slots that the session has not completed.
+    pub(super) fn into_unfinished(self) -> SlotSet {
+        let mut rest = self.remaining;
+        if let Some(portion) = &self.portion {
+            rest.union_with(&portion.slots);
+        }
+        rest
+    }
+
+    /// Returns the next action, or `Wait` if a step is outstanding. `clock` is this node's hybrid logical
+    /// clock.
+    pub(super) fn next(&mut self, now: MonoMicros, clock: Hlc, rate_limiter: &mut RateLimiter) -> Next {
+        if !matches!(self.step, PendingStep::Idle) {
+            return Next::Wait;
+        }
+        if !rate_limiter.has_tokens(now) {
+            return Next::Throttled;
+        }
+        if self.portion.is_none() {
+            self.portion = self.next_portion(clock);
+        }
+        let Some(portion) = &mut self.portion else { return Next::Done };
+        if let Some((requests, is_second_round)) = portion.pulls.take() {
+            rate_limiter.charge_records(count_keys(&requests));
+            let remote = Some(RepairWork::Fetch(requests.clone()));
+            self.step = PendingStep::Fetch { requests, is_second_round };
+            return Next::Run { local: None, remote };
+        }
+        if let Some((requests, is_second_round)) = portion.pushes.take() {
+            rate_limiter.charge_records(count_keys(&requests));
+            let local = Some(RepairWork::Fetch(requests.clone()));
+            self.step = PendingStep::Load { requests, is_second_round };
+            return Next::Run { local, remote: None };
+        }
+        if let Some((request, is_pull)) = portion.elements.pop() {
+            rate_limiter.charge_records(1);
+            let work = Some(RepairWork::Elements(request.clone()));
+            self.step = PendingStep::Elements(request);
+            let (local, remote) = if is_pull { (None, work) } else { (work, None) };
+            return Next::Run { local, remote };
+        }
+        if let Some(key) = portion.large.pop() {
+            self.step = PendingStep::BucketDigests { key, first: None };
+            return Next::Run {
+                local: Some(RepairWork::BucketDigests(key)),
+                remote: Some(RepairWork::BucketDigests(key)),
+            };
+        }
+        match portion.todo.pop() {
+            Some(Batch::Split(splits)) => self.compare(splits, rate_limiter),
+            Some(Batch::List(ranges, keys)) => self.list(ranges, keys, rate_limiter),
+            None => self.finish_portion(),
+        }
+    }
+
+    /// Starts the next portion; `None` if all slots are done.
+    fn next_portion(&mut self, clock: Hlc) -> Option<Portion> {
+        let slots = self.block_order.take(&mut self.remaining, self.portion_slots);
+        if slots.is_empty() {
+            return None;
+        }
+        let whole = |run: SlotRun| Task::Split(Split { range: run.prefixes(), parts: 1 });
+        let todo = batches(slots.runs().into_iter().map(whole));
+        let (pulls, pushes) = (Transfers::default(), Transfers::default());
+        let (large, elements) = (Vec::new(), Vec::new());
+        Some(Portion { slots, clock, peer_clock: None, todo, pulls, pushes, large, elements, keys: 0 })
+    }
+
+    fn compare(&mut self, splits: Vec<Split>, rate_limiter: &mut RateLimiter) -> Next {
+        let parts = splits.iter().map(|split| usize::from(split.parts)).sum();
+        rate_limiter.charge_subranges(parts);
+        self.stats.ranges_compared += parts as u64;
+        let work = RepairWork::Digests(splits.clone());
+        self.step = PendingStep::Digests { splits, ours: None, theirs: None };
+        Next::Run { local: Some(work.clone()), remote: Some(work) }
+    }
+
+    fn list(&mut self, ranges: Vec<PrefixRange>, keys: u64, rate_limiter: &mut RateLimiter) -> Next {
+        rate_limiter.charge_keys(KEYS_MAX.min(usize::try_from(keys).unwrap_or(KEYS_MAX)));
+        let local = Some(RepairWork::Keys(ranges.clone()));
+        self.step = PendingStep::ListLocal { ranges };
+        Next::Run { local, remote: None }
+    }
+
+    fn finish_portion(&mut self) -> Next {
+        let (Some(portion), Some(process_id)) = (self.portion.take(), self.process_id) else {
+            return Next::Wait;
+        };
+        let keys = (portion.keys / portion.slots.len() as u64).max(1);
+        let slots = usize::try_from(self.portion_keys_max / keys).unwrap_or(BLOCK_SLOTS);
+        self.portion_slots = slots.clamp(1, BLOCK_SLOTS);
+        let clock = portion.peer_clock.unwrap_or_default().min(portion.clock);
+        Next::Verified { runs: portion.slots.runs(), clock, process_id }
+    }
+
+    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `process_id` is
+    /// the id of its process.
+    pub(super) fn on_remote_output(
+        &mut self,
+        process_id: u64,
+        clock: Hlc,
+        output: WorkOutput,
+    ) -> Result<Option<Next>, RepairError> {
+        if *self.process_id.get_or_insert(process_id) != process_id {
+            return Err(RepairError::PeerLost);
+        }
+        if let Some(portion) = &mut self.portion {
+            portion.peer_clock.get_or_insert(clock);
+        }
+        match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
+            (PendingStep::Digests { splits, ours, .. }, WorkOutput::Digests(theirs)) => {
+                self.on_digests(splits, ours, Some(theirs))
+            }
+            (PendingStep::ListRemote { ranges, ours }, WorkOutput::Keys { lists, next }) => {
+                self.stats.keys_listed += lists.iter().map(Vec::len).sum::<usize>() as u64;
+                let (covered, rest) = split_at_page_end(&ranges, next);
+                self.requeue(rest);
+                if lists.len() < covered.len() {
+                    return Err(RepairError::UnexpectedResponse);
+                }
+                if next.is_none() {
+                    self.queue_difference(&ranges, &ours, &lists);
+                    return Ok(None);
+                }
+                let local = Some(RepairWork::Keys(covered.clone()));
+                self.step = PendingStep::ListAgain { ranges: covered, theirs: lists };
+                Ok(Some(Next::Run { local, remote: None }))
+            }
+            (PendingStep::BucketDigests { key, first }, WorkOutput::BucketDigests(bucket_digests)) => {
+                self.on_bucket_digests(key, first, bucket_digests, false);
+                Ok(None)
+            }
+            (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
+                self.requeue_elements(request, next, true)?;
+                self.store(Vec::from_iter(entry), true)
+            }
+            (PendingStep::Fetch { requests, is_second_round }, WorkOutput::Records { entries, next }) => {
+                if let Some(portion) = &mut self.portion {
+                    portion.pulls.requeue(remaining_requests(&requests, next, &entries), is_second_round);
+                }
+                self.store(entries, is_second_round)
+            }
+            (PendingStep::Send { requests, is_second_round }, WorkOutput::Merged(with_extra_rows)) => {
+                if let (Some(portion), false) = (&mut self.portion, is_second_round) {
+                    let request_for = |index: u16| requests.get(usize::from(index)).cloned();
+                    portion.pulls.add_second_round(with_extra_rows.into_iter().filter_map(request_for));
+                }
+                Ok(None)
+            }
+            _ => Err(RepairError::UnexpectedResponse),
+        }
+    }
+
+    /// Handles a result from the local store.
+    pub(super) fn on_local_output(&mut self, output: WorkOutput) -> Result<Option<Next>, RepairError> {
+        match (std::mem::replace(&mut self.step, PendingStep::Idle), output) {
+            (PendingStep::Digests { splits, theirs, .. }, WorkOutput::Digests(ours)) => {
+                self.on_digests(splits, Some(ours), theirs)
+            }
+            (PendingStep::ListLocal { ranges }, WorkOutput::Keys { lists, next }) => {
+                let (covered, rest) = split_at_page_end(&ranges, next);
+                self.requeue(rest);
+                let remote = Some(RepairWork::Keys(covered.clone()));
+                self.step = PendingStep::ListRemote { ranges: covered, ours: lists };
+                Ok(Some(Next::Run { local: None, remote }))
+            }
+            (PendingStep::ListAgain { ranges, theirs }, WorkOutput::Keys { lists, next }) => {
+                if let Some(next) = next {
+                    // Concurrent writes have pushed the list beyond one page, so retry with smaller ranges.
+                    let (covered, rest) = split_at_page_end(&ranges, Some(next));
+                    self.requeue(rest);
+                    self.requeue(covered);
+                } else {
+                    self.queue_difference(&ranges, &lists, &theirs);
+                }
+                Ok(None)
+            }
+            (PendingStep::BucketDigests { key, first }, WorkOutput::BucketDigests(bucket_digests)) => {
+                self.on_bucket_digests(key, first, bucket_digests, true);
+                Ok(None)
+            }
+            (PendingStep::Elements(request), WorkOutput::Elements { entry, next }) => {
+                self.requeue_elements(request, next, false)?;
+                Ok(self.send(Vec::from_iter(entry), true))
+            }
+            (PendingStep::Store { entries, is_second_round }, WorkOutput::Merged(with_extra_rows)) => {
+                if let (Some(portion), false) = (&mut self.portion, is_second_round) {
+                    let request_for = |index: u16| entries.get(usize::from(index)).map(KeyRecord::request);
+                    portion.pushes.add_second_round(with_extra_rows.into_iter().filter_map(request_for));
+                }
+                Ok(None)
+            }
+            (PendingStep::Load { requests, is_second_round }, WorkOutput::Records { entries, next }) => {
+                if let Some(portion) = &mut self.portion {
+                    portion.pushes.requeue(remaining_requests(&requests, next, &entries), is_second_round);
+                }
+                Ok(self.send(entries, is_second_round))
+            }
+            _ => Err(RepairError::UnexpectedResponse),
+        }
+    }
+
+    /// Merges the records that the peer sent into the local store.
+    fn store(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Result<Option<Next>, RepairError> {
+        let Some(portion) = self.portion.as_ref().filter(|_| !entries.is_empty()) else { return Ok(None) };
+        if !entries.iter().all(|entry| portion.slots.contains(entry.key().slot())) {
+            return Err(RepairError::UnexpectedResponse);
+        }
+        self.stats.rows_pulled += count_rows(&entries);
+        let local = Some(RepairWork::Merge(entries.clone()));
+        self.step = PendingStep::Store { entries, is_second_round };
+        Ok(Some(Next::Run { local, remote: None }))
+    }
+
+    /// Sends locally read records to the peer to merge.
+    fn send(&mut self, entries: Vec<KeyRecord>, is_second_round: bool) -> Option<Next> {
+        if entries.is_empty() {
+            return None;
+        }
+        self.stats.rows_pushed += count_rows(&entries);
+        self.step =
+            PendingStep::Send { requests: entries.iter().map(KeyRecord::request).collect(), is_second_round };
+        Some(Next::Run { local: None, remote: Some(RepairWork::Merge(entries)) })
+    }
+
+    /// Handles one side's bucket digests for `key`. `first` holds those of the other side, if they have
+    /// arrived.
+    fn on_bucket_digests(
+        &mut self,
+        key: LargeKey,
+        first: Option<BucketDigests>,
+        bucket_digests: BucketDigests,
+        is_local: bool,
+    ) {
+        let (Some(first), Some(portion)) = (first, &mut self.portion) else {
+            return self.step = PendingStep::BucketDigests { key, first: Some(bucket_digests) };
+        };
+        // The side with fewer elements sends first. Otherwise it would send back everything that it had just
+        // received.
+        let has_fewer = (bucket_digests.0.len() < first.0.len()) == is_local;
+        let request =
+            ElementsRequest { key, differing_buckets: first.diff(&bucket_digests), from: ElementId::FIRST };
+        portion.elements = vec![(request.clone(), has_fewer), (request, !has_fewer)];
+    }
+
+    /// Queues the elements that did not fit in the page as the next transfer.
+    fn requeue_elements(
+        &mut self,
+        request: ElementsRequest,
+        next: Option<ElementId>,
+        is_pull: bool,
+    ) -> Result<(), RepairError> {
+        match (next, &mut self.portion) {
+            (Some(from), _) if from <= request.from => return Err(RepairError::UnexpectedResponse),
+            (Some(from), Some(portion)) => {
+                portion.elements.push((ElementsRequest { from, ..request }, is_pull));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_digests(
+        &mut self,
+        splits: Vec<Split>,
+        ours: Option<Vec<RangeDigest>>,
+        theirs: Option<Vec<RangeDigest>>,
+    ) -> Result<Option<Next>, RepairError> {
+        let (Some(ours), Some(theirs)) = (&ours, &theirs) else {
+            self.step = PendingStep::Digests { splits, ours, theirs };
+            return Ok(None);
+        };
+        let parts: Vec<PrefixRange> = splits.iter().flat_map(|split| split.iter()).collect();
+        if ours.len() != parts.len() || theirs.len() != parts.len() {
+            return Err(RepairError::UnexpectedResponse);
+        }
+        let Some(portion) = &mut self.portion else { return Ok(None) };
+        let is_whole = |split: &Split| split.parts == 1;
+        if splits.iter().all(is_whole) {
+            let keys = ours.iter().zip(theirs).map(|(ours, theirs)| ours.keys.max(theirs.keys));
+            portion.keys = keys.fold(portion.keys, u64::saturating_add);
+        }
+        let tasks = parts.into_iter().zip(ours).zip(theirs);
+        let tasks = tasks.filter_map(|((range, &ours), &theirs)| task(range, ours, theirs));
+        let mut batches = batches(tasks);
+        self.random.shuffle(&mut batches);
+        portion.todo.extend(batches);
+        Ok(None)
+    }
+
+    fn queue_difference(&mut self, ranges: &[PrefixRange], ours: &[Vec<KeyEntry>], theirs: &[Vec<KeyEntry>]) {
+        let difference = difference(ranges, ours, theirs);
+        if let Some(portion) = &mut self.portion {
+            portion.pulls.add(difference.pull);
+            portion.pushes.add(difference.push);
+            portion.large.extend(difference.large);
+        }
+    }
+
+    /// Queues the ranges that did not fit in the page to be listed next.
+    fn requeue(&mut self, ranges: Vec<PrefixRange>) {
+        if let Some(portion) = &mut self.portion {
+            let tasks = ranges.into_iter().map(|range| Task::List(range, KEYS_MAX as u64));
+            portion.todo.extend(batches(tasks).into_iter().rev());
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! BITFIELD: integers of any width, anywhere in a string.
+
+use std::ops::Range;
+
+use gyre_collections::CollectionReply;
+use gyre_storage::ChunkedString;
+
+use super::edit::{StringEditor, check_length};
+use super::{RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX};
+
+/// An integer within a string, its most significant bit first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BitField {
+    /// In two's complement.
+    pub is_signed: bool,
+    /// How wide it is: 1 to 64, unsigned 1 to 63.
+    pub bits: u8,
+    /// Its first bit, counted from the most significant bit of the first byte.
+    pub offset: u64,
+}
+
+/// What is done to a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BitAction {
+    /// Replies the value.
+    Get,
+    /// Replies the old value.
+    Set,
+    /// Replies the new value.
+    Add,
+}
+
+/// What becomes of a number that the field has no room for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overflow {
+    /// Its last bits count.
+    Wrap,
+    /// The nearest that has room is taken.
+    Saturate,
+    /// Nothing is written, and nil replied.
+    Fail,
+}
+
+/// One subcommand of BITFIELD.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BitStep {
+    pub field: BitField,
+    pub action: BitAction,
+    pub overflow: Overflow,
+    /// What to set or to add.
+    pub operand: i64,
+}
+
+/// Bytes of a [`BitStep`] in a [`Rmw::BitField`](super::Rmw::BitField).
+const STEP_BYTES: usize = 20;
+
+impl BitField {
+    /// What the field says in `text`, which zeros follow for ever.
+    pub fn get(self, text: &[u8]) -> i64 {
+        to_i64(self.of_window(self.window(text) << (self.offset % 8)))
+    }
+
+    /// As [`BitField::get`], of a string that may be long.
+    pub fn get_of(self, text: ChunkedString<'_>) -> i64 {
+        let (first, end) = self.bytes();
+        BitField { offset: self.offset % 8, ..self }.get(&text.get(first..end))
+    }
+
+    /// The 16 bytes from the field's first on: the widest field reaches into nine.
+    fn window(self, text: &[u8]) -> i128 {
+        let mut window = [0; 16];
+        let from = usize::try_from(self.offset / 8).ok().and_then(|at| text.get(at..)).unwrap_or_default();
+        window.iter_mut().zip(from).for_each(|(to, byte)| *to = *byte);
+        i128::from_be_bytes(window)
+    }
+
+    /// The number that the first bits of `window` are.
+    fn of_window(self, window: i128) -> i128 {
+        let unused = 128 - u32::from(self.bits);
+        if self.is_signed { window >> unused } else { (window.cast_unsigned() >> unused).cast_signed() }
+    }
+
+    fn set(self, text: &mut [u8], value: i128) {
+        let shift = 128 - u32::from(self.bits) - u32::try_from(self.offset % 8).unwrap_or_default();
+        let mask = ((1 << self.bits) - 1) << shift;
+        let window = (self.window(text) & !mask) | ((value << shift) & mask);
+        let to = usize::try_from(self.offset / 8).ok().and_then(|at| text.get_mut(at..)).unwrap_or_default();
+        to.iter_mut().zip(window.to_be_bytes()).for_each(|(to, byte)| *to = byte);
+    }
+
+    /// `value` as the field holds it; `None` if it has no room and [`Overflow::Fail`] is asked for.
+    fn fit(self, value: i128, overflow: Overflow) -> Option<i128> {
+        let width = u32::from(self.bits) - u32::from(self.is_signed);
+        let (min, max) = (if self.is_signed { -(1 << width) } else { 0 }, (1 << width) - 1);
+        match overflow {
+            _ if (min..=max).contains(&value) => Some(value),
+            Overflow::Wrap => Some(self.of_window(value << (128 - u32::from(self.bits)))),
+            Overflow::Saturate => Some(value.clamp(min, max)),
+            Overflow::Fail => None,
+        }
+    }
+
+    /// The byte of its first bit, and the one behind that of its last.
+    fn bytes(self) -> (usize, usize) {
+        let at = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        (at(self.offset / 8), at(self.offset.saturating_add(u64::from(self.bits)).div_ceil(8)))
+    }
+}
+
+impl BitStep {
+    /// Appends the binary form to `out`.
+    pub fn encode(self, out: &mut Vec<u8>) {
+        let BitField { is_signed, bits, offset } = self.field;
+        out.extend_from_slice(&[self.action as u8, self.overflow as u8, u8::from(is_signed), bits]);
+        out.extend_from_slice(&offset.to_le_bytes());
+        out.extend_from_slice(&self.operand.to_le_bytes());
+    }
+
+    fn decode(bytes: &[u8; STEP_BYTES]) -> Option<BitStep> {
+        let [action, overflow, sign, bits, rest @ ..] = *bytes;
+        let (offset, operand) = rest.split_first_chunk()?;
+        let (operand, _) = operand.split_first_chunk()?;
+        let is_signed = [false, true].get(usize::from(sign)).copied()?;
+        let actions = [BitAction::Get, BitAction::Set, BitAction::Add];
+        let overflows = [Overflow::Wrap, Overflow::Saturate, Overflow::Fail];
+        (1..=63 + sign).contains(&bits).then_some(BitStep {
+            field: BitField { is_signed, bits, offset: u64::from_le_bytes(*offset) },
+            action: *actions.get(usize::from(action))?,
+            overflow: *overflows.get(usize::from(overflow))?,
+            operand: i64::from_le_bytes(*operand),
+        })
+    }
+
+    /// Does it to `text`, which is long enough if it writes. `None` if the field has no room for the number.
+    fn run(self, text: &mut [u8]) -> Option<i64> {
+        let BitStep { field, action, overflow, operand } = self;
+        let old = field.get(text);
+        let new = match action {
+            BitAction::Get => return Some(old),
+            BitAction::Add => i128::from(old) + i128::from(operand),
+            // As in Redis a negative number is a very large one to an unsigned field.
+            BitAction::Set if !field.is_signed => i128::from(operand.cast_unsigned()),
+            BitAction::Set => i128::from(operand),
+        };
+        let new = field.fit(new, overflow)?;
+        field.set(text, new);
+        Some(if action == BitAction::Set { old } else { to_i64(new) })
+    }
+}
+
+/// The subcommands that `bytes` are; `None` if they are none.
+pub(super) fn steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
+    let (steps, rest) = bytes.as_chunks();
+    rest.is_empty().then(|| steps.iter().map(BitStep::decode).collect())?
+}
+
+/// BITFIELD grows the string with zero bytes to reach all that is written, also where that fails.
+pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEffect, RmwError> {
+    let written = steps.iter().filter(|step| step.action != BitAction::Get);
+    let length_min = written.map(|step| step.field.bytes().1).max().unwrap_or(0);
+    check_length(length_min, STRING_BYTES_MAX)?;
+    let length = length_min.max(string.len());
+    let ranges = steps.iter().map(|step| step.field.bytes());
+    let ranges: Vec<_> = ranges.map(|(start, end)| start.min(length)..end.min(length)).collect();
+    let (row, replies) = string.change_ranges(&ranges, |bytes, locate| {
+        let run = |(step, range): (&BitStep, &Range<usize>)| {
+            // A field beyond the end of the string is only read, and reads as zeros.
+            let start = if range.is_empty() { bytes.len() } else { locate(range.start) };
+            let field = BitField { offset: start as u64 * 8 + step.field.offset % 8, ..step.field };
+            BitStep { field, ..*step }.run(bytes).map_or(CollectionReply::Nil, CollectionReply::Integer)
+        };
+        steps.iter().zip(&ranges).map(run).collect()
+    });
+    let reply = RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
+    Ok(RmwEffect { row, reply, sibling_alert: None })
+}
+
+/// A field's value has at most 64 bits.
+fn to_i64(value: i128) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn field(is_signed: bool, bits: u8, offset: u64) -> BitField {
+        BitField { is_signed, bits, offset }
+    }
+
+    fn step(field: BitField, action: BitAction, overflow: Overflow, operand: i64) -> BitStep {
+        BitStep { field, action, overflow, operand }
+    }
+
+    fn any_step() -> impl Strategy<Value = BitStep> {
+        let operand = prop_oneof![any::<i64>(), -300i64..300];
+        (any::<bool>(), 1u8..=63, 0u64..80, 0usize..3, 0usize..3, operand).prop_map(
+            |(is_signed, bits, offset, action, overflow, operand)| {
+                let action = [BitAction::Get, BitAction::Set, BitAction::Add][action];
+                let overflow = [Overflow::Wrap, Overflow::Saturate, Overflow::Fail][overflow];
+                step(field(is_signed, bits + u8::from(is_signed), offset), action, overflow, operand)
+            },
+        )
+    }
+
+    #[test]
+    fn an_overflowing_field_wraps_saturates_or_fails() {
+        let run = |is_signed, overflow, operand| {
+            let mut text = vec![if is_signed { 0x7f } else { 0xff }];
+            let reply = step(field(is_signed, 8, 0), BitAction::Add, overflow, operand).run(&mut text);
+            (reply, text[0])
+        };
+        assert_eq!(run(false, Overflow::Wrap, 2), (Some(1), 1));
+        assert_eq!(run(false, Overflow::Saturate, 2), (Some(255), 255));
+        assert_eq!(run(false, Overflow::Saturate, -256), (Some(0), 0));
+        assert_eq!(run(false, Overflow::Fail, 2), (None, 255));
+        assert_eq!(run(true, Overflow::Wrap, 2), (Some(-127), 0x81));
+        assert_eq!(run(true, Overflow::Saturate, i64::MAX), (Some(127), 0x7f));
+        assert_eq!(run(true, Overflow::Saturate, i64::MIN), (Some(-128), 0x80));
+        assert_eq!(run(true, Overflow::Fail, 1), (None, 0x7f));
+    }
+
+    #[test]
+    fn a_negative_number_is_set_as_redis_sets_it() {
+        let set = |is_signed, overflow| {
+            let mut text = vec![0];
+            step(field(is_signed, 8, 0), BitAction::Set, overflow, -2).run(&mut text).map(|_| text[0])
+        };
+        assert_eq!([set(false, Overflow::Wrap), set(false, Overflow::Saturate)], [Some(254), Some(255)]);
+        assert_eq!([set(false, Overflow::Fail), set(true, Overflow::Fail)], [None, Some(254)]);
+    }
+
+    proptest! {
+        /// A field is its bits, read one by one, and writing it leaves all others.
+        #[test]
+        fn fields_agree_with_single_bits(start in prop::collection::vec(any::<u8>(), 20), step in any_step()) {
+            let bits = |text: &[u8]| -> Vec<bool> {
+                text.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1 == 1)).collect()
+            };
+            let number = |text: &[u8]| {
+                let first = usize::try_from(step.field.offset).unwrap();
+                let width = usize::from(step.field.bits);
+                let field_bits = &bits(text)[first..first + width];
+                let unsigned = field_bits.iter().fold(0i128, |sum, bit| sum * 2 + i128::from(*bit));
+                unsigned - if step.field.is_signed && field_bits[0] { 1 << width } else { 0 }
+            };
+            let mut text = start.clone();
+            let reply = step.run(&mut text);
+            prop_assert_eq!(i128::from(step.field.get(&text)), number(&text));
+            match (reply, step.action) {
+                (None, _) => prop_assert_eq!(&text, &start),
+                (Some(reply), BitAction::Add) => prop_assert_eq!(i128::from(reply), number(&text)),
+                (Some(reply), _) => prop_assert_eq!(i128::from(reply), number(&start)),
+            }
+            let field_bits = step.field.offset..step.field.offset + u64::from(step.field.bits);
+            for (at, (old, new)) in bits(&start).into_iter().zip(bits(&text)).enumerate() {
+                prop_assert!(old == new || field_bits.contains(&(at as u64)));
+            }
+        }
+
+        #[test]
+        fn steps_round_trip(expected in prop::collection::vec(any_step(), 0..5)) {
+            let mut wire = Vec::new();
+            expected.iter().for_each(|step| step.encode(&mut wire));
+            prop_assert_eq!(steps(&wire), Some(expected));
+            wire.push(0);
+            prop_assert_eq!(steps(&wire), None);
+        }
+    }
+}

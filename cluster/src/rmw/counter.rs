@@ -1,0 +1,71 @@
+//! INCR and its kin on counter cells, INCRBYFLOAT on registers.
+
+use gyre_storage::{Cell, Record, StringEncoding, UnixMillis, ValueView, parse_integer};
+
+use super::{LiveValue, NewBody, NewRow, RmwEffect, RmwError, RmwReply};
+use gyre_collections::extended::Extended;
+
+/// Adds the `deltas`, one after the other, to the actor's own cell on the present base, as one row.
+///
+/// A register that has expired still is the newest register, and nothing counts on it; adding to such a key
+/// therefore starts a new register, like SET. So does adding to a key with siblings, whose newest is the number.
+pub(super) fn add_all(
+    deltas: impl ExactSizeIterator<Item = i64>,
+    record: &Record,
+    now: UnixMillis,
+    actor: u64,
+) -> (Option<NewRow>, Vec<Result<RmwReply, RmwError>>) {
+    let mut value = match current(record, now) {
+        Err(error) => return (None, vec![Err(error); deltas.len()]),
+        Ok(current) => current,
+    };
+    let (mut total_delta, mut has_succeeded) = (0i64, false);
+    let replies = deltas.map(|delta| {
+        value = value.checked_add(delta).ok_or(RmwError::Overflow)?;
+        (total_delta, has_succeeded) = (total_delta.wrapping_add(delta), true);
+        Ok(RmwReply::Integer(value))
+    });
+    let replies = replies.collect();
+    (has_succeeded.then(|| sum(record, now, actor, (value, total_delta))), replies)
+}
+
+/// The number that `record` is.
+fn current(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
+    match record.view(now) {
+        None => Ok(0),
+        Some(ValueView::Integer(number)) => Ok(number),
+        Some(ValueView::Elements(_)) => Err(RmwError::WrongType),
+        Some(ValueView::Bytes(bytes)) => parse_integer(bytes).ok_or(RmwError::NotAnInteger),
+    }
+}
+
+/// The row that makes `value` of `record`, which is `delta` more than it was.
+fn sum(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64)) -> NewRow {
+    if record.has_siblings() || record.has_expired(now) {
+        let expiry = record.expiry(now);
+        let text = value.to_string().into_bytes();
+        return NewRow::register(text, None, expiry, now);
+    }
+    let base = record.base();
+    let own = record.active_counters().find(|cell| cell.actor == actor);
+    // The own sum may wrap although the value does not: other actors' sums make up for it, modulo 2^64.
+    let sum = own.map_or(0, |cell| cell.sum).wrapping_add(delta);
+    NewRow { cell: Cell::Counter { actor }, body: NewBody::Counter { base, sum }, expiry: None }
+}
+
+/// INCRBYFLOAT: writes the sum's text as a register, keeping the expiry.
+pub(super) fn add_float(
+    live: Option<&LiveValue<'_>>,
+    now: UnixMillis,
+    delta: &[u8],
+) -> Result<RmwEffect, RmwError> {
+    let current = match live {
+        Some(live) => Extended::parse(&live.value).ok_or(RmwError::NotAFloat)?,
+        None => Extended::ZERO,
+    };
+    let delta = Extended::parse(delta).ok_or(RmwError::NotAFloat)?;
+    let sum = current.checked_add(delta).ok_or(RmwError::NotFinite)?;
+    let text = sum.to_text().into_bytes();
+    let row = LiveValue::with_value(live, text.clone(), Some(StringEncoding::Text), now);
+    Ok(RmwEffect::write(row, RmwReply::Bytes(text)))
+}

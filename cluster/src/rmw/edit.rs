@@ -1,0 +1,405 @@
+//! Changes of strings in place: APPEND, SETRANGE, SETBIT, and what BITFIELD stands on.
+
+use std::ops::Range;
+
+use gyre_storage::{
+    CHUNK_BYTES, ChunkedString, ElementId, Patch, Record, StringEncoding, UnixMillis, Version,
+};
+
+use super::{LiveValue, NewRow, RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX, elements, length_reply};
+
+/// Strings that are longer are put in chunks by their first change in place. Then each writes only what it touches.
+const UNCHUNKED_BYTES_MAX: usize = 64 << 10;
+
+/// The string of a key, to be changed in place.
+pub(super) struct StringEditor<'a> {
+    record: &'a Record,
+    /// If it is a plain string, or there is nothing.
+    text: Option<ChunkedString<'a>>,
+    /// Else.
+    live: Option<LiveValue<'a>>,
+    exists: bool,
+    now: UnixMillis,
+}
+
+impl<'a> StringEditor<'a> {
+    pub(super) fn of(record: &'a Record, now: UnixMillis) -> StringEditor<'a> {
+        let exists = record.is_live(now);
+        let is_absent = !exists && !record.has_siblings();
+        let text = record.text(now).or_else(|| is_absent.then(ChunkedString::default));
+        let is_short = text.is_none_or(|text| text.len() <= UNCHUNKED_BYTES_MAX);
+        let live = if is_short { LiveValue::of(record, now) } else { None };
+        StringEditor { record, text, live, exists, now }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        let live = || self.live.as_ref().map_or(0, |live| live.value.len());
+        self.text.map_or_else(live, |text| text.len())
+    }
+
+    /// Has `write` change the bytes of `range`; if the string is shorter, zeros are added up to there. Answers the row that says so, if that has
+    /// changed anything, and what `write` does.
+    pub(super) fn change<R>(
+        &self,
+        range: Range<usize>,
+        write: impl FnOnce(&mut [u8]) -> R,
+    ) -> (Option<NewRow>, R) {
+        self.change_ranges(std::slice::from_ref(&range), |bytes, locate| {
+            let start = locate(range.start);
+            write(bytes.get_mut(start..start + range.len()).unwrap_or_default())
+        })
+    }
+
+    /// As [`StringEditor::change`], for several ranges, at a cost that does not depend on the gaps between them. `write` receives a buffer
+    /// in which each range is contiguous, and a function from an offset in the string to its index in the buffer.
+    pub(super) fn change_ranges<R>(
+        &self,
+        ranges: &[Range<usize>],
+        write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
+    ) -> (Option<NewRow>, R) {
+        let length = ranges.iter().map(|range| range.end).fold(self.len(), usize::max);
+        if let Some(text) = self.text.filter(|_| length > UNCHUNKED_BYTES_MAX) {
+            let (patch, result) = self.change_chunks(&text, length, ranges, write);
+            return (patch.map(elements::of_patch), result);
+        }
+        let live = self.live.as_ref();
+        let current = live.map_or(&[][..], |live| &live.value);
+        let mut string = Vec::with_capacity(length);
+        string.extend_from_slice(current);
+        string.resize(length, 0);
+        let result = write(&mut string, &|offset| offset);
+        let is_same = live.is_none_or(LiveValue::is_raw) && string == current;
+        ((!is_same).then(|| LiveValue::with_value(live, string, Some(StringEncoding::Raw), self.now)), result)
+    }
+
+    /// Changes the chunks that `ranges` touch. The string is `length` bytes long afterwards.
+    fn change_chunks<R>(
+        &self,
+        text: &ChunkedString<'_>,
+        length: usize,
+        ranges: &[Range<usize>],
+        write: impl FnOnce(&mut [u8], &dyn Fn(usize) -> usize) -> R,
+    ) -> (Option<Patch>, R) {
+        let touched = ranges.iter().filter(|range| !range.is_empty());
+        let mut indexes: Vec<usize> =
+            touched.flat_map(|range| range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).collect();
+        indexes.sort_unstable();
+        indexes.dedup();
+        let old = |index: usize| text.get(index * CHUNK_BYTES..(index + 1) * CHUNK_BYTES);
+        let mut bytes = Vec::with_capacity(indexes.len() * CHUNK_BYTES);
+        for &index in &indexes {
+            let end = bytes.len() + CHUNK_BYTES.min(length - index * CHUNK_BYTES);
+            bytes.extend_from_slice(&old(index));
+            bytes.resize(end, 0);
+        }
+        let locate = |offset: usize| {
+            indexes.partition_point(|index| *index < offset / CHUNK_BYTES) * CHUNK_BYTES
+                + offset % CHUNK_BYTES
+        };
+        let result = write(&mut bytes, &locate);
+        // What no chunk says is zero.
+        let (mut patch, mut is_changed) = (Patch::default(), false);
+        for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
+            let (is_new, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
+            if is_last || is_new {
+                patch.put(ElementId::chunk(index), b"", chunk);
+            }
+            is_changed |= is_new;
+        }
+        if !is_changed {
+            return (None, result);
+        }
+        if self.record.has_expired(self.now) {
+            elements::clear_expired(&mut patch, self.record);
+        } else if self.exists && !text.is_in_chunks() {
+            // It is put in chunks as it was, so that whatever another node changes of it at the same time stays as well.
+            let changed = patch.ids();
+            let Version { hlc, node } = self.record.base();
+            patch.set_version(Version { hlc, node: node.saturating_add(1) });
+            patch.put(ElementId::REWRITTEN, b"", b"");
+            let old = text.get(0..text.len());
+            let is_retained = |(index, chunk): &(usize, &[u8])| {
+                let is_last = index * CHUNK_BYTES + chunk.len() == old.len();
+                !changed.contains(&ElementId::chunk(*index))
+                    && (is_last || chunk.iter().any(|byte| *byte != 0))
+            };
+            let retained = old.chunks(CHUNK_BYTES).enumerate().filter(is_retained);
+            retained.for_each(|(index, chunk)| patch.put(ElementId::chunk(index), b"", chunk));
+        }
+        (Some(patch), result)
+    }
+}
+
+/// APPEND creates the key even with an empty value, as Redis does, and then is a SET.
+pub(super) fn append(string: &StringEditor<'_>, value: &[u8], bytes_max: u64) -> Result<RmwEffect, RmwError> {
+    if !string.exists {
+        let row = NewRow::register(value.to_vec(), None, None, string.now);
+        return Ok(RmwEffect::write(row, length_reply(value.len())));
+    }
+    overwrite(string, string.len(), value, bytes_max)
+}
+
+/// SETRANGE with an empty value changes nothing and creates no key, whatever the offset.
+pub(super) fn set_range(
+    string: &StringEditor<'_>,
+    offset: u64,
+    value: &[u8],
+    bytes_max: u64,
+) -> Result<RmwEffect, RmwError> {
+    if value.is_empty() {
+        return Ok(RmwEffect::none(length_reply(string.len())));
+    }
+    overwrite(string, usize::try_from(offset).unwrap_or(usize::MAX), value, bytes_max)
+}
+
+fn overwrite(
+    string: &StringEditor<'_>,
+    start: usize,
+    value: &[u8],
+    bytes_max: u64,
+) -> Result<RmwEffect, RmwError> {
+    let end = start.saturating_add(value.len());
+    check_length(end, bytes_max)?;
+    let (row, ()) = string.change(start..end, |bytes| bytes.copy_from_slice(value));
+    Ok(RmwEffect { row, reply: length_reply(string.len().max(end)), sibling_alert: None })
+}
+
+/// SETBIT grows the string with zero bytes to reach the bit, and creates the key even for a zero bit.
+pub(super) fn set_bit(string: &StringEditor<'_>, offset: u64, bit: bool) -> Result<RmwEffect, RmwError> {
+    let at = usize::try_from(offset >> 3).unwrap_or(usize::MAX);
+    let end = at.saturating_add(1);
+    check_length(end, STRING_BYTES_MAX)?;
+    let mask = 0x80u8 >> (offset & 7);
+    let (row, old) = string.change(at..end, |bytes| {
+        bytes.first_mut().is_some_and(|byte| {
+            let old = *byte & mask != 0;
+            *byte = if bit { *byte | mask } else { *byte & !mask };
+            old
+        })
+    });
+    Ok(RmwEffect { row, reply: RmwReply::Integer(old.into()), sibling_alert: None })
+}
+
+/// Refuses strings longer than `bytes_max`, and than any may be.
+pub(super) fn check_length(bytes: usize, bytes_max: u64) -> Result<(), RmwError> {
+    if bytes as u64 <= bytes_max.min(STRING_BYTES_MAX) { Ok(()) } else { Err(RmwError::TooLong) }
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::{ElementKind, Hlc, KeyRef};
+    use proptest::prelude::*;
+
+    use super::super::bitfield::{BitAction, BitField, BitStep, Overflow};
+    use super::super::{ExpireCondition, ExpiryChange, NewBody, Rmw, SetCondition, apply};
+    use super::*;
+
+    const NOW: UnixMillis = UnixMillis(1_000);
+    /// The strings of these tests are that long at first.
+    const LENGTH: usize = UNCHUNKED_BYTES_MAX + 10;
+
+    /// The record after the change, by a row of clock `hlc`, and the bytes of that row.
+    fn after(record: &Record, rmw: &Rmw<'_>, hlc: u64) -> (Record, usize) {
+        after_at(record, rmw, hlc, NOW)
+    }
+
+    fn after_at(record: &Record, rmw: &Rmw<'_>, hlc: u64, now: UnixMillis) -> (Record, usize) {
+        let Some(row) = apply(rmw, record, now, 1).unwrap().row else { return (record.clone(), 0) };
+        let bytes = if let NewBody::Value(bytes, _) = &row.body { bytes.len() } else { 0 };
+        let version = Version { hlc: Hlc(hlc), node: 1 };
+        (record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version))), bytes)
+    }
+
+    fn string(bytes: &[u8], hlc: u64) -> Record {
+        Record::from_register(Version { hlc: Hlc(hlc), node: 1 }, None, Some(bytes))
+    }
+
+    fn visible(record: &Record) -> Vec<u8> {
+        record.view(NOW).unwrap().text().unwrap().into_owned()
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Append(Vec<u8>),
+        SetRange(usize, Vec<u8>),
+        SetBit(usize, bool),
+        Add(usize, i64),
+        Set,
+        Expire(u64),
+        Persist,
+        Wait(u64),
+    }
+
+    fn steps() -> impl Strategy<Value = Vec<Step>> {
+        // Near the borders of chunks, and behind the end.
+        let at = (0..LENGTH / CHUNK_BYTES + 3, 0usize..8)
+            .prop_map(|(chunk, at)| (chunk * CHUNK_BYTES + at).saturating_sub(4));
+        let value = || {
+            prop_oneof![
+                prop::collection::vec(any::<u8>(), 0..9),
+                (0..2 * CHUNK_BYTES).prop_map(|length| vec![7; length])
+            ]
+        };
+        let step = prop_oneof![
+            4 => value().prop_map(Step::Append),
+            4 => (at.clone(), value()).prop_map(|(at, value)| Step::SetRange(at, value)),
+            4 => (at.clone(), any::<bool>()).prop_map(|(at, bit)| Step::SetBit(at, bit)),
+            2 => (at, any::<i64>()).prop_map(|(at, delta)| Step::Add(at, delta)),
+            1 => Just(Step::Set),
+            2 => (1u64..9).prop_map(Step::Expire),
+            1 => Just(Step::Persist),
+            2 => (1u64..9).prop_map(Step::Wait),
+        ];
+        prop::collection::vec(step, 1..16)
+    }
+
+    proptest! {
+        #[test]
+        fn edits_of_long_strings_agree_with_a_model(steps in steps()) {
+            let (mut model, mut expiry, mut now) = (vec![1; LENGTH], None, NOW);
+            let (mut record, bytes_max) = (string(&model, 1), u64::MAX);
+            for (hlc, step) in (2..).zip(steps) {
+                let mut fields = Vec::new();
+                let mut grow_to = |end: usize| model.resize(model.len().max(end), 0);
+                let rmw = match &step {
+                    Step::Set => {
+                        (model, expiry) = (vec![2; LENGTH], None);
+                        let (value, expiry) = (&model[..], ExpiryChange::Clear);
+                        Rmw::Set { value, form: None, condition: SetCondition::Always, expiry, get: false }
+                    }
+                    Step::Append(value) => {
+                        model.extend_from_slice(value);
+                        Rmw::Append { value, bytes_max }
+                    }
+                    Step::SetRange(at, value) => {
+                        if !value.is_empty() {
+                            grow_to(at + value.len());
+                            model[*at..at + value.len()].copy_from_slice(value);
+                        }
+                        Rmw::SetRange { offset: *at as u64, value, bytes_max }
+                    }
+                    Step::SetBit(at, bit) => {
+                        grow_to(at + 1);
+                        model[*at] = model[*at] & 0xfb | u8::from(*bit) << 2;
+                        Rmw::SetBit { offset: *at as u64 * 8 + 5, bit: *bit }
+                    }
+                    Step::Add(at, delta) => {
+                        grow_to(at + 8);
+                        let old = i64::from_be_bytes(model[*at..at + 8].try_into().unwrap());
+                        model[*at..at + 8].copy_from_slice(&old.wrapping_add(*delta).to_be_bytes());
+                        let field = BitField { is_signed: true, bits: 64, offset: *at as u64 * 8 };
+                        let overflow = Overflow::Wrap;
+                        BitStep { field, action: BitAction::Add, overflow, operand: *delta }.encode(&mut fields);
+                        Rmw::BitField { steps: &fields }
+                    }
+                    Step::Expire(ms) => {
+                        let at = UnixMillis(now.0 + ms);
+                        expiry = expiry.or((!model.is_empty()).then_some(at)).map(|_| at);
+                        Rmw::Expire { at, condition: ExpireCondition::Always }
+                    }
+                    Step::Persist => {
+                        expiry = None;
+                        Rmw::Persist
+                    }
+                    Step::Wait(ms) => {
+                        now.0 += ms;
+                        Rmw::Persist
+                    }
+                };
+                if let Step::Wait(_) = step {
+                    if expiry.is_some_and(|at| at <= now) {
+                        (model, expiry) = (Vec::new(), None);
+                    }
+                } else {
+                    record = after_at(&record, &rmw, hlc, now).0;
+                }
+                let visible = record.view(now).map(|view| view.text().unwrap().into_owned());
+                prop_assert!(visible.unwrap_or_default() == model, "after {step:?}");
+                prop_assert_eq!((record.is_live(now), record.expiry(now)), (record.view(now).is_some(), expiry));
+                prop_assert!(Record::decode(record.encoded()).unwrap() == record);
+                let text = record.text(now).unwrap_or_default();
+                let (from, to) = (model.len() / 2, model.len().saturating_sub(1).max(model.len() / 2));
+                prop_assert!(text.len() == model.len() && *text.get(from..to) == model[from..to]);
+            }
+        }
+    }
+
+    #[test]
+    fn an_edit_of_a_long_string_writes_one_chunk() {
+        let (record, bytes) = after(&string(&[1; LENGTH], 1), &Rmw::SetBit { offset: 9, bit: true }, 2);
+        assert!(bytes > LENGTH, "the first edit splits the whole string into chunks");
+        let (record, bytes) = after(&record, &Rmw::Append { value: b"x", bytes_max: u64::MAX }, 3);
+        assert!((1..2 * CHUNK_BYTES).contains(&bytes), "{bytes}");
+        assert_eq!(after(&record, &Rmw::SetBit { offset: 9, bit: true }, 4).1, 0, "the bit is already set");
+        let (far, bytes) = after(&record, &Rmw::SetBit { offset: 1 << 32, bit: true }, 4);
+        assert!((1..2 * CHUNK_BYTES).contains(&bytes) && visible(&far).len() == (1 << 29) + 1, "{bytes}");
+    }
+
+    #[test]
+    fn edits_of_a_long_string_on_both_sides_of_a_partition_survive() {
+        let rmws = [
+            Rmw::SetRange { offset: 9, value: b"one", bytes_max: u64::MAX },
+            Rmw::Append { value: b"other", bytes_max: u64::MAX },
+            Rmw::Expire { at: UnixMillis(2_000), condition: ExpireCondition::Always },
+        ];
+        let new = string(&[1; LENGTH], 1);
+        let (changed, _) = after(&new, &Rmw::SetBit { offset: 0, bit: true }, 2);
+        for common in [new, changed.clone()] {
+            let sides = [0, 1, 2].map(|side| after(&common, &rmws[side], 3 + side as u64).0);
+            let merged = sides[0].merge(&sides[1]).merge(&sides[2]);
+            assert_eq!(merged, sides[2].merge(&sides[1]).merge(&sides[0]));
+            assert_eq!((&visible(&merged)[9..12], &visible(&merged)[LENGTH..]), (&b"one"[..], &b"other"[..]));
+            assert_eq!(
+                (merged.expiry(NOW), merged.is_live(UnixMillis(2_000))),
+                (Some(UnixMillis(2_000)), false)
+            );
+        }
+        // One side has written another string since it was put in chunks; or has deleted it.
+        let (other, _) = after(&changed, &rmws[1], 4);
+        let merged = changed.merge(&string(&[2; LENGTH], 3)).merge(&other);
+        let expected =
+            [vec![2; LENGTH / CHUNK_BYTES * CHUNK_BYTES], vec![1; LENGTH % CHUNK_BYTES], b"other".to_vec()];
+        assert!(visible(&merged) == expected.concat());
+        let (merged, _) = after(&merged, &Rmw::Append { value: b"!", bytes_max: u64::MAX }, 5);
+        assert!(visible(&merged) == [&expected.concat()[..], b"!"].concat());
+        let deleted = Record::from_register(Version { hlc: Hlc(3), node: 1 }, None, None);
+        let left = visible(&changed.merge(&deleted).merge(&other));
+        assert!(left.ends_with(b"other") && left[..CHUNK_BYTES].iter().all(|byte| *byte == 0));
+    }
+
+    #[test]
+    fn setbit_at_a_large_offset_of_a_new_key_writes_one_chunk() {
+        let (record, bytes) = after(&Record::ABSENT, &Rmw::SetBit { offset: u32::MAX.into(), bit: true }, 1);
+        assert!((1..2 * CHUNK_BYTES).contains(&bytes));
+        assert_eq!(
+            (record.is_live(NOW), record.kind(NOW), record.text(NOW).unwrap().len()),
+            (true, None, 1 << 29)
+        );
+    }
+
+    #[test]
+    fn chunks_expire_with_their_string() {
+        let version = |hlc| Version { hlc: Hlc(hlc), node: 1 };
+        let string = Record::from_register(version(1), Some(UnixMillis(2_000)), Some(&[1; LENGTH]));
+        let (changed, _) = after(&string, &Rmw::SetBit { offset: 0, bit: true }, 2);
+        assert_eq!((changed.expiry(NOW), changed.kind(NOW)), (Some(UnixMillis(2_000)), None));
+        let late = UnixMillis(2_000);
+        assert!(!changed.is_live(late) && changed.view(late).is_none());
+        let mut add = Vec::new();
+        super::super::put_command(&mut add, b"sadd", [&b"member"[..]].into_iter());
+        let row = |commands| apply(&Rmw::Collection { commands }, &changed, late, 1).unwrap().row.unwrap();
+        assert_eq!(row(b"").body, NewBody::Tombstone);
+        for key in [&changed, &string] {
+            let row = apply(&Rmw::Collection { commands: &add }, key, late, 1).unwrap().row.unwrap();
+            let set = key.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version(3))));
+            let (set, _) = after_at(
+                &set,
+                &Rmw::Expire { at: UnixMillis(9_000), condition: ExpireCondition::Always },
+                4,
+                late,
+            );
+            assert_eq!((set.kind(late), set.expiry(late)), (Some(ElementKind::Set), Some(UnixMillis(9_000))));
+            assert!(!set.elements().unwrap().has_string() && set.text(late).is_none());
+        }
+    }
+}

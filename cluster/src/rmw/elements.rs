@@ -1,0 +1,504 @@
+//! Changes of collections: what [`gyre_collections`] makes of a command, as one row; and what commands on any key do to a collection.
+
+use gyre_collections::{CollectionError, CollectionReply, CommandEnv, KeyWriteSet, find};
+use gyre_storage::{Cell, ElementId, ElementKind, Elements, Patch, Record, UnixMillis, varint};
+
+use super::{ExpiryChange, NewBody, NewRow, Rmw, RmwEffect, RmwError, RmwReply, SetCondition, expiry};
+
+const UNKNOWN_COMMAND: CollectionError =
+    CollectionError::text("ERR the key's primary does not support this command");
+
+/// Once the replies of commands that are applied together exceed this size, the remaining commands are rejected.
+const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
+const GROUP_FULL: CollectionError = CollectionError::text(
+    "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
+);
+
+/// Most commands have no more bytes, and no more words.
+const TYPICAL_COMMAND_BYTES: usize = 128;
+const TYPICAL_ARG_COUNT: usize = 16;
+
+/// Appends a command as [`Rmw::Collection`] has them: its name, and its `arguments` but the key.
+pub fn put_command<'a>(
+    out: &mut Vec<u8>,
+    name: &'a [u8],
+    arguments: impl ExactSizeIterator<Item = &'a [u8]>,
+) {
+    out.reserve(TYPICAL_COMMAND_BYTES);
+    varint::put(out, arguments.len() as u64 + 1);
+    for arg in std::iter::once(name).chain(arguments) {
+        varint::put(out, arg.len() as u64);
+        out.extend_from_slice(arg);
+    }
+}
+
+/// The commands that some bytes are, one after the other.
+struct Commands<'a> {
+    rest: &'a [u8],
+    /// Those of the command at hand.
+    args: Vec<&'a [u8]>,
+}
+
+impl<'a> Commands<'a> {
+    fn of(bytes: &'a [u8]) -> Commands<'a> {
+        Commands { rest: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
+    }
+
+    /// The words of the next one. Bytes that are no command are a last one without any.
+    fn next(&mut self) -> Option<&[&'a [u8]]> {
+        if self.rest.is_empty() {
+            return None;
+        }
+        self.args.clear();
+        if self.take().is_none() {
+            self.args.clear();
+            self.rest = &[];
+        }
+        Some(&self.args)
+    }
+
+    fn take(&mut self) -> Option<()> {
+        let (count, mut rest) = varint::take(self.rest)?;
+        for _ in 0..count {
+            let (length, after) = varint::take(rest)?;
+            let (arg, after) = after.split_at_checked(usize::try_from(length).ok()?)?;
+            self.args.push(arg);
+            rest = after;
+        }
+        self.rest = rest;
+        Some(())
+    }
+}
+
+/// Whether one of the commands that `bytes` are may add something.
+pub(super) fn needs_space(bytes: &[u8]) -> bool {
+    let mut commands = Commands::of(bytes);
+    while let Some(args) = commands.next() {
+        if args.first().is_some_and(|name| gyre_collections::may_add_data(name)) {
+            return true;
+        }
+    }
+    false
+}
+
+/// The places of all elements that the commands look at; `None` if one needs all of its key.
+pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
+    let (mut element_ids, mut commands) = (Vec::new(), Commands::of(bytes));
+    while let Some(args) = commands.next() {
+        let (name, arguments) = args.split_first()?;
+        element_ids.extend(gyre_collections::named_element_ids(name, arguments)?);
+    }
+    Some(element_ids)
+}
+
+/// The key of `record` as a command sees it.
+pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
+    let is_collection = record.kind(now).is_some();
+    let string = (!is_collection && record.is_live(now)).then(|| record.clone());
+    let is_needed =
+        |elements: &&Elements| is_collection || string.is_some() && elements.len(ElementKind::Sketch) > 0;
+    let elements = record.elements().filter(is_needed);
+    let random = record.newest_version().hlc.0 ^ now.0.rotate_left(32) ^ actor;
+    let env = CommandEnv { now, actor, random_seed: random };
+    KeyWriteSet::new(elements.cloned().unwrap_or_default(), string, env)
+}
+
+/// Runs the commands that `bytes` are, one after the other. What is refused changes nothing. `reply_bytes` sums up the replies of all
+/// commands that run on `write_set`.
+pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut usize) -> RmwReply {
+    let (mut replies, mut commands) = (Vec::new(), Commands::of(bytes));
+    while let Some(args) = commands.next() {
+        let reply =
+            if *reply_bytes > GROUP_REPLY_BYTES_MAX { Err(GROUP_FULL) } else { run_one(args, write_set) };
+        *reply_bytes += reply.as_ref().map_or(0, CollectionReply::memory_bytes);
+        replies.push(reply);
+    }
+    RmwReply::Replies(replies)
+}
+
+fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionReply, CollectionError> {
+    let known = args.split_first().and_then(|(name, rest)| Some((find(name)?, rest)));
+    let (command, arguments) = known.ok_or(UNKNOWN_COMMAND)?;
+    let reply = (command.run)(write_set, arguments)?;
+    write_set.finish_command();
+    Ok(reply)
+}
+
+/// The row that makes of the key of `record` what is in `write_set`, if that has changed. What has expired goes in any case.
+pub(super) fn row_for(record: &Record, write_set: KeyWriteSet, now: UnixMillis) -> Option<NewRow> {
+    if record.has_siblings() && write_set.has_changed_sketch() {
+        // Nothing is added to one sibling of several.
+        let all = write_set.sketch().ok().flatten().unwrap_or_default();
+        return Some(NewRow::register(all.into_string(), None, record.expiry(now), now));
+    }
+    let mut patch = write_set.into_patch();
+    if patch.is_empty() {
+        let has_existed = |elements: &Elements| elements.has_string() || record.is_live(UnixMillis(0));
+        let has_expired_elements = record.elements().is_some_and(has_existed) && !record.is_live(now);
+        return has_expired_elements.then(NewRow::tombstone);
+    }
+    if record.has_implicitly_deleted_rows(now) {
+        clear_expired(&mut patch, record);
+    }
+    Some(of_patch(patch))
+}
+
+/// What the key had is over. What `patch` adds is not that, and does not expire with it.
+pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
+    let changed = patch.ids();
+    let old = record.elements().into_iter().flat_map(Elements::ids);
+    let is_expired =
+        |element_id: &ElementId| *element_id != ElementId::REWRITTEN && !changed.contains(element_id);
+    old.filter(is_expired).for_each(|element_id| patch.delete(element_id));
+    if !changed.contains(&ElementId::EXPIRY) {
+        patch.expire(None);
+    }
+    if record.register().is_some() {
+        patch.put(ElementId::REWRITTEN, b"", b"");
+    }
+}
+
+pub(super) fn of_patch(patch: Patch) -> NewRow {
+    NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
+}
+
+/// What `rmw` does to a key that is a collection at `now`; or, if it is about its expiry, a long string.
+pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
+    let current = record.expiry(now);
+    let is_same = |version| record.newest_version() <= version;
+    Ok(match *rmw {
+        Rmw::Set { get: false, condition: SetCondition::Nx, .. } => RmwEffect::none(RmwReply::Nil),
+        Rmw::Set { get: false, value, form, expiry, .. } => {
+            let expiry = match expiry {
+                ExpiryChange::Keep => current,
+                ExpiryChange::Clear => None,
+                ExpiryChange::At(at) => Some(at),
+            };
+            RmwEffect::write(NewRow::register(value.to_vec(), form, expiry, now), RmwReply::Done)
+        }
+        Rmw::SetIfVersion { version, value, expiry } => {
+            super::set::set_if(is_same(version), now, value, expiry)
+        }
+        Rmw::Delete => super::set::delete_if(true),
+        Rmw::DeleteIfVersion { version } => super::set::delete_if(is_same(version)),
+        Rmw::DeleteIfEqual { .. } => RmwEffect::none(RmwReply::Integer(0)),
+        Rmw::Expire { at, condition } if !expiry::is_satisfied(condition, current, at) => {
+            RmwEffect::none(RmwReply::Integer(0))
+        }
+        Rmw::Expire { at, .. } if at <= now => RmwEffect::write(NewRow::tombstone(), RmwReply::Integer(1)),
+        Rmw::Expire { at, .. } => RmwEffect::write(expire(Some(at)), RmwReply::Integer(1)),
+        Rmw::Persist if current.is_none() => RmwEffect::none(RmwReply::Integer(0)),
+        Rmw::Persist => RmwEffect::write(expire(None), RmwReply::Integer(1)),
+        _ => return Err(RmwError::WrongType),
+    })
+}
+
+/// The row that says when the key expires, and leaves all else.
+pub(super) fn expire(at: Option<UnixMillis>) -> NewRow {
+    let mut patch = Patch::default();
+    patch.expire(at);
+    of_patch(patch)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use gyre_collections::CollectionReply;
+    use gyre_storage::siblings::Dot;
+    use gyre_storage::{Hlc, KeyRef, ValueView, Version, parse_integer};
+    use proptest::prelude::*;
+
+    use super::super::context::CausalContext;
+    use super::super::{ExpireCondition, apply, apply_in_context};
+    use super::*;
+
+    #[derive(Clone, Copy, Debug)]
+    enum Step {
+        Add(u8),
+        Remove(u8),
+        Push(u8),
+        Set,
+        Append,
+        Increment,
+        /// With a context that has seen everything; for so many milliseconds.
+        SetSibling(u64),
+        DeleteSiblings,
+        Delete,
+        Expire(u64),
+        Persist,
+        Wait(u64),
+        /// Nothing is run, as when the leader deletes what has expired.
+        DeleteIfExpired,
+    }
+
+    #[derive(Clone, Debug, PartialEq)]
+    enum Value {
+        /// With the number that it is, if it is one.
+        String(Option<i64>),
+        Set(BTreeSet<u8>),
+        List(Vec<u8>),
+    }
+
+    fn steps() -> impl Strategy<Value = Vec<Step>> {
+        // A set of few members is emptied often.
+        prop_oneof![steps_with(2), steps_with(5)]
+    }
+
+    fn steps_with(members: u8) -> impl Strategy<Value = Vec<Step>> {
+        let step = prop_oneof![
+            5 => (0..members).prop_map(Step::Add),
+            5 => (0..members).prop_map(Step::Remove),
+            1 => (0u8..5).prop_map(Step::Push),
+            3 => Just(Step::Increment),
+            1 => (1u64..40).prop_map(Step::SetSibling),
+            2 => Just(Step::DeleteSiblings),
+            1 => Just(Step::Set),
+            1 => Just(Step::Append),
+            1 => Just(Step::Delete),
+            3 => (1u64..20).prop_map(Step::Expire),
+            1 => Just(Step::Persist),
+            3 => (1u64..20).prop_map(Step::Wait),
+            1 => Just(Step::DeleteIfExpired),
+        ];
+        prop::collection::vec(step, 0..60)
+    }
+
+    fn change(step: Step, record: &Record, now: UnixMillis, dot: Dot) -> Result<RmwEffect, RmwError> {
+        let command = |name: &[u8], member: u8| {
+            let mut commands = Vec::new();
+            put_command(&mut commands, name, [&[member][..]].into_iter());
+            let change = apply(&Rmw::Collection { commands: &commands }, record, now, dot.actor)?;
+            let is_rejected = change.reply == RmwReply::Replies(vec![Err(CollectionError::WRONG_TYPE)]);
+            if is_rejected { Err(RmwError::WrongType) } else { Ok(change) }
+        };
+        let (set, context) = (ExpiryChange::Clear, &mut Vec::new());
+        CausalContext::of(record).encode(context);
+        match step {
+            Step::Add(member) => command(b"SADD", member),
+            Step::Remove(member) => command(b"srem", member),
+            Step::Push(member) => command(b"rpush", member),
+            Step::Set => {
+                let condition = SetCondition::Always;
+                apply(
+                    &Rmw::Set { value: b"5", form: None, condition, expiry: set, get: false },
+                    record,
+                    now,
+                    1,
+                )
+            }
+            Step::Append => apply(&Rmw::Append { value: b"x", bytes_max: 9_999 }, record, now, 1),
+            Step::Increment => apply(&Rmw::Add { delta: 1 }, record, now, dot.actor),
+            Step::SetSibling(ms) => {
+                let expiry = Some(UnixMillis(now.0 + ms));
+                apply_in_context(&Rmw::SetSibling { context, value: b"7", expiry }, record, now, dot)
+            }
+            Step::DeleteSiblings => apply_in_context(&Rmw::DeleteSiblings { context }, record, now, dot),
+            Step::Delete => apply(&Rmw::Delete, record, now, 1),
+            Step::Expire(ms) => {
+                let (at, condition) = (UnixMillis(now.0 + ms), ExpireCondition::Always);
+                apply(&Rmw::Expire { at, condition }, record, now, 1)
+            }
+            Step::Persist => apply(&Rmw::Persist, record, now, 1),
+            Step::Wait(_) => Ok(RmwEffect::none(RmwReply::Nil)),
+            Step::DeleteIfExpired => apply(&Rmw::Collection { commands: &[] }, record, now, 1),
+        }
+    }
+
+    /// What the key is, and when it expires, after a step at `now`; `None` if the step is one for keys of another type.
+    fn expected(
+        old: Option<(Value, Option<u64>)>,
+        step: Step,
+        now: u64,
+    ) -> Option<Option<(Value, Option<u64>)>> {
+        let expiry = old.as_ref().and_then(|(_, expiry)| *expiry);
+        let value = old.map(|(value, _)| value);
+        let new = match (step, value) {
+            (Step::Delete, _) | (Step::DeleteSiblings, None | Some(Value::String(_))) => None,
+            (Step::SetSibling(ms), None | Some(Value::String(_))) => {
+                return Some(Some((Value::String(Some(7)), Some(now + ms))));
+            }
+            (Step::Set, _) => return Some(Some((Value::String(Some(5)), None))),
+            (Step::Expire(ms), value) => return Some(value.map(|value| (value, Some(now + ms)))),
+            (Step::Persist, value) => return Some(value.map(|value| (value, None))),
+            (Step::Add(member), None) => Some(Value::Set([member].into())),
+            (Step::Add(member), Some(Value::Set(mut set))) => {
+                set.insert(member);
+                Some(Value::Set(set))
+            }
+            (Step::Remove(_), None) => None,
+            (Step::Remove(member), Some(Value::Set(mut set))) => {
+                set.remove(&member);
+                Some(Value::Set(set)).filter(|value| *value != Value::Set(BTreeSet::new()))
+            }
+            (Step::Push(member), None) => Some(Value::List(vec![member])),
+            (Step::Push(member), Some(Value::List(mut list))) => {
+                list.push(member);
+                Some(Value::List(list))
+            }
+            (Step::Append, None | Some(Value::String(_))) => Some(Value::String(None)),
+            (Step::Increment, None) => Some(Value::String(Some(1))),
+            (Step::Increment, Some(Value::String(Some(number)))) => Some(Value::String(Some(number + 1))),
+            (Step::Wait(_) | Step::DeleteIfExpired, value) => value,
+            _ => return None,
+        };
+        Some(new.map(|value| (value, expiry)))
+    }
+
+    fn visible(record: &Record, now: UnixMillis) -> Option<(Value, Option<u64>)> {
+        let names = |kind| record.elements().into_iter().flat_map(move |elements| elements.iter(kind, 0));
+        let value = match record.view(now)? {
+            ValueView::Elements(ElementKind::Set) => {
+                Value::Set(names(ElementKind::Set).map(|member| member.name()[0]).collect())
+            }
+            ValueView::Elements(ElementKind::List) => {
+                Value::List(names(ElementKind::List).map(|item| item.value()[0]).collect())
+            }
+            ValueView::Elements(kind) => panic!("{kind:?}"),
+            string => Value::String(parse_integer(&string.text()?)),
+        };
+        Some((value, record.expiry(now).map(|at| at.0)))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5_000))]
+
+        #[test]
+        fn commands_of_all_types_agree_with_a_model(steps in steps()) {
+            let (mut record, mut model, mut now) = (Record::ABSENT, None, 1_000);
+            for (number, step) in steps.into_iter().enumerate() {
+                let version = Version { hlc: Hlc(number as u64 + 1), node: 1 };
+                let changed = change(step, &record, UnixMillis(now), Dot { event: version.hlc.0, actor: 1 });
+                match expected(model.clone(), step, now) {
+                    None => {
+                        let is_text = matches!((step, &model), (Step::Increment, Some((Value::String(_), _))));
+                        let error = if is_text { RmwError::NotAnInteger } else { RmwError::WrongType };
+                        prop_assert_eq!(changed, Err(error), "{:?} of {:?}", step, model);
+                    }
+                    Some(new) => {
+                        if let Some(row) = changed.unwrap().row {
+                            record = record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version)));
+                        }
+                        model = new;
+                    }
+                }
+                if let Step::Wait(ms) = step {
+                    now += ms;
+                    model = model.filter(|(_, expiry)| expiry.is_none_or(|at| at > now));
+                }
+                prop_assert_eq!(visible(&record, UnixMillis(now)), model.clone(), "after {:?}", step);
+                prop_assert_eq!(record.is_live(UnixMillis(now)), model.is_some(), "after {:?}", step);
+                if let (Step::DeleteIfExpired, None) = (step, &model) {
+                    prop_assert!(record.elements().is_none_or(|elements| elements.kind().is_none()));
+                }
+            }
+        }
+
+        #[test]
+        fn liveness_and_kind_agree_with_the_view_after_concurrent_writes(steps in steps(), sides in any::<u64>(), merges in any::<[u64; 2]>()) {
+            let (mut records, mut now) = ([Record::ABSENT, Record::ABSENT], UnixMillis(1_000));
+            for (number, step) in (0..).zip(steps) {
+                let side = sides >> number & 1;
+                let (version, record) = (Version { hlc: Hlc(number + 1), node: side + 1 }, &mut records[usize::from(side == 1)]);
+                let dot = Dot { event: version.hlc.0, actor: version.node };
+                if let Ok(RmwEffect { row: Some(row), .. }) = change(step, record, now, dot) {
+                    *record = record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version)));
+                }
+                now.0 += if let Step::Wait(ms) = step { ms } else { 0 };
+                let both = records[0].merge(&records[1]);
+                let kind = both.view(now).and_then(|view| if let ValueView::Elements(kind) = view { Some(kind) } else { None });
+                prop_assert_eq!((both.is_live(now), both.kind(now)), (both.view(now).is_some(), kind));
+                if (merges[0] & merges[1]) >> number & 1 == 1 {
+                    records = [both.clone(), both];
+                }
+            }
+        }
+    }
+
+    fn add(record: &Record, elements: &[&[u8]], actor: u64, hlc: u64, now: UnixMillis) -> (Record, RmwReply) {
+        let mut commands = Vec::new();
+        put_command(&mut commands, b"pfadd", elements.iter().copied());
+        let change = apply(&Rmw::Collection { commands: &commands }, record, now, actor).unwrap();
+        let version = Version { hlc: Hlc(hlc), node: actor };
+        let row = change.row.map(|row| Record::from_row(&row.row(KeyRef::new(0, b"k"), version)));
+        (record.merge(&row.unwrap_or_default()), change.reply)
+    }
+
+    fn cardinality(record: &Record, now: UnixMillis) -> u64 {
+        let string = record.view(now).map(|view| view.text().unwrap().into_owned());
+        gyre_collections::hyperloglog::count(&string.iter().map(Vec::as_slice).collect::<Vec<_>>()).unwrap()
+    }
+
+    fn integer(number: i64) -> RmwReply {
+        RmwReply::Replies(vec![Ok(CollectionReply::Integer(number))])
+    }
+
+    #[test]
+    fn concurrent_additions_to_a_hyperloglog_all_count() {
+        let now = UnixMillis(1_000);
+        // Each has created it.
+        let (one, reply) = add(&Record::ABSENT, &[b"a", b"b"], 1, 5, now);
+        assert_eq!((reply, one.is_live(now), one.kind(now)), (integer(1), true, None));
+        let (other, _) = add(&Record::ABSENT, &[b"b", b"c"], 2, 6, now);
+        let both = one.merge(&other);
+        assert_eq!((cardinality(&one, now), cardinality(&both, now)), (2, 3));
+        assert_eq!(add(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
+        // A string in between has all, and what is added later is added to that.
+        let string = both.view(now).unwrap().text().unwrap().into_owned();
+        let set =
+            Record::from_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));
+        let (more, _) = add(&both.merge(&set), &[b"d"], 1, 9, now);
+        assert_eq!((cardinality(&more, now), more.expiry(now)), (4, Some(UnixMillis(2_000))));
+        // After it has expired, a new one is started.
+        let (new, reply) = add(&more, &[b"e"], 1, 10, UnixMillis(2_000));
+        assert_eq!((reply, cardinality(&new, UnixMillis(2_000)), new.expiry(now)), (integer(1), 1, None));
+        // One side says when it expires.
+        let expire = Rmw::Expire { at: UnixMillis(3_000), condition: ExpireCondition::Always };
+        let row = apply(&expire, &one, now, 1).unwrap().row.unwrap();
+        let version = Version { hlc: Hlc(9), node: 1 };
+        let merged = one.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version))).merge(&other);
+        assert_eq!((cardinality(&merged, now), merged.expiry(now)), (3, Some(UnixMillis(3_000))));
+        assert_eq!(add(&merged, &[b"d"], 1, 12, now).0.expiry(now), Some(UnixMillis(3_000)));
+        assert_eq!(merged.siblings(now).len(), 1, "a write with a context sees it");
+        let deleted = both.merge(&Record::from_register(Version { hlc: Hlc(11), node: 1 }, None, None));
+        assert!(!deleted.is_live(now) && both.is_live(now));
+    }
+
+    #[test]
+    fn pfadd_rejects_a_value_that_is_not_a_hyperloglog() {
+        let now = UnixMillis(1_000);
+        let text = Record::from_register(Version { hlc: Hlc(1), node: 1 }, None, Some(b"text"));
+        let (same, reply) = add(&text, &[b"a"], 1, 2, now);
+        let error = CollectionError::from(gyre_storage::hyperloglog::HyperLogLogError::WrongType);
+        assert_eq!((same, reply), (text, RmwReply::Replies(vec![Err(error)])));
+        let mut add_member = Vec::new();
+        put_command(&mut add_member, b"sadd", [&b"a"[..]].into_iter());
+        let (sketch, _) = add(&Record::ABSENT, &[b"a"], 1, 2, now);
+        let mut both = Vec::new();
+        put_command(&mut both, b"pfadd", [].into_iter());
+        both.extend_from_slice(&add_member);
+        let change = apply(&Rmw::Collection { commands: &both }, &Record::ABSENT, now, 1).unwrap();
+        assert_eq!(
+            change.reply,
+            RmwReply::Replies(vec![Ok(CollectionReply::Integer(1)), Err(CollectionError::WRONG_TYPE)])
+        );
+        let change = apply(&Rmw::Collection { commands: &add_member }, &sketch, now, 1).unwrap();
+        assert_eq!(change.reply, RmwReply::Replies(vec![Err(CollectionError::WRONG_TYPE)]));
+    }
+
+    #[test]
+    fn the_primary_rejects_unknown_and_malformed_commands() {
+        let run = |commands: &[u8]| {
+            apply(&Rmw::Collection { commands }, &Record::ABSENT, UnixMillis(1), 1).unwrap()
+        };
+        let bytes_of_ff = [0xff; 10];
+        for commands in [&b"\x00"[..], b"\x01\x04nope", b"\x01\x09short", b"\x02\x04sadd", &bytes_of_ff] {
+            let change = run(commands);
+            assert!(change.row.is_none(), "{commands:?}");
+            assert_eq!(change.reply, RmwReply::Replies(vec![Err(UNKNOWN_COMMAND)]), "{commands:?}");
+        }
+        let replies =
+            vec![Ok(CollectionReply::Integer(1)), Err(UNKNOWN_COMMAND), Ok(CollectionReply::Integer(0))];
+        assert_eq!(run(b"\x02\x04sadd\x01a\x01\x04nope\x02\x04sadd\x01a").reply, RmwReply::Replies(replies));
+    }
+}

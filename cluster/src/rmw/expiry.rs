@@ -1,0 +1,64 @@
+//! EXPIRE, PERSIST, GETEX.
+
+use gyre_storage::UnixMillis;
+
+use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, elements};
+
+/// A longer string is not rewritten when only its expiry changes.
+pub(super) const REWRITTEN_BYTES_MAX: usize = 1 << 10;
+
+pub(super) fn expire(
+    live: Option<LiveValue<'_>>,
+    now: UnixMillis,
+    at: UnixMillis,
+    condition: ExpireCondition,
+) -> RmwEffect {
+    let Some(live) = live.filter(|live| is_satisfied(condition, live.expiry, at)) else {
+        return RmwEffect::none(RmwReply::Integer(0));
+    };
+    RmwEffect::write(row_with_expiry(live, Some(at), now), RmwReply::Integer(1))
+}
+
+/// The row that has `live` expire at `at`. Of long strings, and of what others may be adding to, it leaves the value alone.
+fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
+    match at {
+        Some(at) if at <= now => NewRow::tombstone(),
+        _ if live.value.len() > REWRITTEN_BYTES_MAX && !live.is_sibling => elements::expire(at),
+        _ => NewRow::register(live.value.into_owned(), live.form, at, now),
+    }
+}
+
+/// Whether a key that expires at `current` is to expire at `at` instead.
+pub(super) fn is_satisfied(condition: ExpireCondition, current: Option<UnixMillis>, at: UnixMillis) -> bool {
+    match (condition, current) {
+        (ExpireCondition::Always, _)
+        | (ExpireCondition::Nx | ExpireCondition::Lt, None)
+        | (ExpireCondition::Xx, Some(_)) => true,
+        (ExpireCondition::Nx, Some(_))
+        | (ExpireCondition::Xx | ExpireCondition::Gt | ExpireCondition::XxLt, None) => false,
+        (ExpireCondition::Gt, Some(current)) => at > current,
+        (ExpireCondition::Lt | ExpireCondition::XxLt, Some(current)) => at < current,
+    }
+}
+
+pub(super) fn persist(live: Option<LiveValue<'_>>, now: UnixMillis) -> RmwEffect {
+    match live {
+        Some(live) if live.expiry.is_some() => {
+            RmwEffect::write(row_with_expiry(live, None, now), RmwReply::Integer(1))
+        }
+        _ => RmwEffect::none(RmwReply::Integer(0)),
+    }
+}
+
+/// GETEX: a change that would leave the expiry as it is writes nothing.
+pub(super) fn get_expire(live: Option<LiveValue<'_>>, now: UnixMillis, expiry: ExpiryChange) -> RmwEffect {
+    let Some(live) = live else { return RmwEffect::none(RmwReply::Nil) };
+    let reply = RmwReply::Bytes(live.value.to_vec());
+    let new_expiry = match expiry {
+        ExpiryChange::Keep => live.expiry,
+        ExpiryChange::Clear => None,
+        ExpiryChange::At(at) => Some(at),
+    };
+    let row = (new_expiry != live.expiry).then(|| row_with_expiry(live, new_expiry, now));
+    RmwEffect { row, reply, sibling_alert: None }
+}

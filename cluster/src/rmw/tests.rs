@@ -1,0 +1,551 @@
+//! What every read-modify-write does, with Redis 7.2's edge cases, and the agreement with a model of a string key.
+
+use gyre_collections::CollectionReply;
+use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, StringEncoding, UnixMillis, Version};
+use proptest::prelude::*;
+
+use super::bitfield::{BitAction, BitField, BitStep, Overflow};
+use super::{
+    ExpireCondition, ExpiryChange, NewBody, Rmw, RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX,
+    SetCondition, apply,
+};
+
+const NOW: UnixMillis = UnixMillis(1_000);
+const SOON: UnixMillis = UnixMillis(5_000);
+const LATER: UnixMillis = UnixMillis(9_000);
+const ACTOR: u64 = 42;
+
+fn version(hlc: u64) -> Version {
+    Version { hlc: Hlc(hlc), node: 7 }
+}
+
+fn string(value: &[u8], expiry: Option<UnixMillis>) -> Record {
+    Record::from_register(version(5), expiry, Some(value))
+}
+
+fn expired() -> Record {
+    string(b"7", Some(NOW))
+}
+
+/// A counter of total 17: a register 10 and two actors' sums.
+fn counter(expiry: Option<UnixMillis>) -> Record {
+    let base = string(b"10", expiry);
+    [(ACTOR, 3), (9, 4)].into_iter().fold(base, |record, (actor, sum)| {
+        let row = gyre_storage::Row {
+            key: KeyRef::new(0, b"k"),
+            cell: Cell::Counter { actor },
+            version: version(6),
+            expiry: None,
+            body: Body::Counter { base: version(5), sum },
+        };
+        record.merge(&Record::from_row(&row))
+    })
+}
+
+fn run(rmw: Rmw<'_>, record: &Record) -> RmwEffect {
+    apply(&rmw, record, NOW, ACTOR).unwrap()
+}
+
+/// The record after the change, stamped with a version above all others.
+fn after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
+    let effect = run(rmw, record);
+    let stamp = Version { hlc: Hlc(record.newest_version().hlc.0 + 1), node: 1 };
+    let merged = match &effect.row {
+        Some(row) => record.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), stamp))),
+        None => record.clone(),
+    };
+    (merged, effect.reply)
+}
+
+/// Value and expiry as a client sees them.
+fn visible(record: &Record) -> Option<(Vec<u8>, Option<UnixMillis>)> {
+    Some((record.view(NOW)?.text()?.into_owned(), record.expiry(NOW)))
+}
+
+fn live(value: &[u8], expiry: Option<UnixMillis>) -> Option<(Vec<u8>, Option<UnixMillis>)> {
+    Some((value.to_vec(), expiry))
+}
+
+fn bytes(value: &[u8]) -> RmwReply {
+    RmwReply::Bytes(value.to_vec())
+}
+
+fn append(value: &[u8]) -> Rmw<'_> {
+    Rmw::Append { value, bytes_max: STRING_BYTES_MAX }
+}
+
+fn set_range(offset: u64, value: &[u8]) -> Rmw<'_> {
+    Rmw::SetRange { offset, value, bytes_max: STRING_BYTES_MAX }
+}
+
+fn set(condition: SetCondition, expiry: ExpiryChange, get: bool) -> Rmw<'static> {
+    Rmw::Set { value: b"new", form: None, condition, expiry, get }
+}
+
+#[test]
+fn set_nx_writes_only_absent_and_expired_keys() {
+    let nx = set(SetCondition::Nx, ExpiryChange::Clear, false);
+    for record in [Record::ABSENT, expired(), Record::from_register(version(5), None, None)] {
+        let (record, reply) = after(nx, &record);
+        assert_eq!((visible(&record), reply), (live(b"new", None), RmwReply::Done));
+    }
+    for record in [string(b"", None), counter(None)] {
+        let effect = run(nx, &record);
+        assert_eq!(effect, RmwEffect::none(RmwReply::Nil));
+    }
+}
+
+#[test]
+fn set_xx_writes_only_live_keys() {
+    let xx = set(SetCondition::Xx, ExpiryChange::At(SOON), false);
+    assert_eq!(run(xx, &Record::ABSENT), RmwEffect::none(RmwReply::Nil));
+    assert_eq!(run(xx, &expired()), RmwEffect::none(RmwReply::Nil));
+    let (record, reply) = after(xx, &counter(None));
+    assert_eq!((visible(&record), reply), (live(b"new", Some(SOON)), RmwReply::Done));
+}
+
+#[test]
+fn set_get_replies_the_old_value_whether_or_not_it_writes() {
+    let get = |condition| set(condition, ExpiryChange::Clear, true);
+    let (record, reply) = after(get(SetCondition::Always), &string(b"old", Some(SOON)));
+    assert_eq!((visible(&record), reply), (live(b"new", None), bytes(b"old")));
+    assert_eq!(after(get(SetCondition::Always), &Record::ABSENT).1, RmwReply::Nil);
+    let rejected = run(get(SetCondition::Nx), &counter(None));
+    assert_eq!(rejected, RmwEffect::none(bytes(b"17")));
+    let (record, reply) = after(get(SetCondition::Nx), &Record::ABSENT);
+    assert_eq!((visible(&record), reply), (live(b"new", None), RmwReply::Nil));
+    assert_eq!(run(get(SetCondition::Xx), &Record::ABSENT), RmwEffect::none(RmwReply::Nil));
+}
+
+#[test]
+fn keepttl_keeps_a_live_expiry_and_does_not_revive_a_past_one() {
+    let keep = set(SetCondition::Always, ExpiryChange::Keep, false);
+    assert_eq!(visible(&after(keep, &string(b"old", Some(SOON))).0), live(b"new", Some(SOON)));
+    assert_eq!(visible(&after(keep, &expired()).0), live(b"new", None));
+}
+
+#[test]
+fn set_with_a_past_expiry_deletes() {
+    let past = set(SetCondition::Always, ExpiryChange::At(NOW), false);
+    let effect = run(past, &string(b"old", None));
+    assert_eq!(effect.reply, RmwReply::Done);
+    assert_eq!(effect.row.unwrap().body, NewBody::Tombstone);
+}
+
+#[test]
+fn getdel_replies_and_deletes() {
+    let (record, reply) = after(Rmw::GetDelete, &counter(Some(SOON)));
+    assert_eq!((visible(&record), reply), (None, bytes(b"17")));
+    assert_eq!(run(Rmw::GetDelete, &Record::ABSENT), RmwEffect::none(RmwReply::Nil));
+}
+
+#[test]
+fn getex_changes_only_the_expiry() {
+    let getex = |expiry| Rmw::GetExpire { expiry };
+    let (record, reply) = after(getex(ExpiryChange::At(SOON)), &counter(None));
+    assert_eq!((visible(&record), reply), (live(b"17", Some(SOON)), bytes(b"17")));
+    assert_eq!(visible(&after(getex(ExpiryChange::Clear), &string(b"v", Some(SOON))).0), live(b"v", None));
+    assert_eq!(visible(&after(getex(ExpiryChange::At(NOW)), &string(b"v", None)).0), None);
+    for unchanged in [getex(ExpiryChange::Keep), getex(ExpiryChange::At(SOON))] {
+        assert_eq!(run(unchanged, &string(b"v", Some(SOON))).row, None);
+    }
+    assert_eq!(run(getex(ExpiryChange::Clear), &Record::ABSENT).reply, RmwReply::Nil);
+}
+
+#[test]
+fn append_joins_and_keeps_the_expiry() {
+    let (record, reply) = after(append(b"lo"), &string(b"hel", Some(SOON)));
+    assert_eq!((visible(&record), reply), (live(b"hello", Some(SOON)), RmwReply::Integer(5)));
+    let (record, reply) = after(append(b"0"), &counter(None));
+    assert_eq!((visible(&record), reply), (live(b"170", None), RmwReply::Integer(3)));
+    let (record, reply) = after(append(b""), &Record::ABSENT);
+    assert_eq!((visible(&record), reply), (live(b"", None), RmwReply::Integer(0)));
+}
+
+#[test]
+fn setrange_overwrites_and_pads() {
+    let (record, reply) = after(set_range(6, b"Redis"), &string(b"Hello World", Some(SOON)));
+    assert_eq!((visible(&record), reply), (live(b"Hello Redis", Some(SOON)), RmwReply::Integer(11)));
+    let (record, reply) = after(set_range(2, b"x"), &Record::ABSENT);
+    assert_eq!((visible(&record), reply), (live(b"\0\0x", None), RmwReply::Integer(3)));
+    assert_eq!(visible(&after(set_range(1, b"8"), &counter(None)).0), live(b"18", None));
+    for record in [Record::ABSENT, string(b"abc", None)] {
+        let length = visible(&record).map_or(0, |(value, _)| value.len() as i64);
+        let effect = run(set_range(u64::MAX, b""), &record);
+        assert_eq!(effect, RmwEffect::none(RmwReply::Integer(length)));
+    }
+}
+
+#[test]
+fn strings_grow_up_to_the_request_limit_and_never_past_the_global_limit() {
+    let grown = |bytes_max| {
+        let append = Rmw::Append { value: b"de", bytes_max };
+        let edits = [append, Rmw::SetRange { offset: 3, value: b"de", bytes_max }];
+        edits.map(|edit| apply(&edit, &string(b"abc", None), NOW, ACTOR).map(|effect| effect.reply))
+    };
+    assert_eq!(grown(5), [Ok(RmwReply::Integer(5)), Ok(RmwReply::Integer(5))]);
+    assert_eq!(grown(4), [Err(RmwError::TooLong), Err(RmwError::TooLong)]);
+    for rmw in [
+        Rmw::SetRange { offset: STRING_BYTES_MAX, value: b"x", bytes_max: u64::MAX },
+        set_range(u64::MAX, b"x"),
+        Rmw::SetBit { offset: STRING_BYTES_MAX * 8, bit: true },
+        Rmw::SetBit { offset: u64::MAX, bit: true },
+    ] {
+        assert_eq!(apply(&rmw, &Record::ABSENT, NOW, ACTOR), Err(RmwError::TooLong));
+    }
+}
+
+#[test]
+fn strings_have_the_form_that_redis_gives_them() {
+    let edits = [append(b""), set_range(0, b"1"), Rmw::SetBit { offset: 3, bit: true }];
+    let raw = after(edits[1], &Record::ABSENT).0;
+    for record in edits.map(|edit| after(edit, &string(b"17", Some(SOON))).0) {
+        assert_eq!(record.encoding(NOW), Some(StringEncoding::Raw));
+        for preserving in [Rmw::Persist, Rmw::Expire { at: LATER, condition: ExpireCondition::Always }] {
+            assert_eq!(after(preserving, &record).0.encoding(NOW), Some(StringEncoding::Raw));
+        }
+        assert_eq!(after(Rmw::Add { delta: 1 }, &record).0.encoding(NOW), None);
+        assert_eq!(after(Rmw::AddFloat { delta: b"1" }, &record).0.encoding(NOW), Some(StringEncoding::Text));
+        assert_eq!(
+            after(set(SetCondition::Always, ExpiryChange::Keep, false), &record).0.encoding(NOW),
+            None
+        );
+    }
+    // Nothing is written where neither the value nor its form changes.
+    assert_eq!([run(edits[0], &raw).row, run(edits[2], &raw).row], [None, None]);
+    assert_eq!(
+        after(append(b"17"), &Record::ABSENT).0.encoding(NOW),
+        None,
+        "APPEND to an absent key acts like SET"
+    );
+}
+
+#[test]
+fn setbit_counts_from_the_most_significant_bit() {
+    let bit = |offset, bit| Rmw::SetBit { offset, bit };
+    let (record, reply) = after(bit(7, true), &Record::ABSENT);
+    assert_eq!((visible(&record), reply), (live(b"\x01", None), RmwReply::Integer(0)));
+    let (record, reply) = after(bit(7, false), &record);
+    assert_eq!((visible(&record), reply), (live(b"\0", None), RmwReply::Integer(1)));
+    assert_eq!(visible(&after(bit(17, false), &record).0), live(b"\0\0\0", None));
+    assert_eq!(run(bit(3, false), &record), RmwEffect::none(RmwReply::Integer(0)));
+    assert_eq!(visible(&after(bit(6, true), &string(b"a", Some(SOON))).0), live(b"c", Some(SOON)));
+}
+
+#[test]
+fn bitfield_extends_the_string_to_the_last_written_field() {
+    let steps = |specs: &[(BitAction, u64, i64)]| {
+        let mut out = Vec::new();
+        for (action, offset, operand) in specs {
+            let field = BitField { is_signed: false, bits: 4, offset: *offset };
+            BitStep { field, action: *action, overflow: Overflow::Fail, operand: *operand }.encode(&mut out);
+        }
+        out
+    };
+    let replies = |replies| RmwReply::Replies(vec![Ok(CollectionReply::Array(replies))]);
+    let set = steps(&[(BitAction::Set, 4, 1), (BitAction::Get, 90, 0), (BitAction::Set, 14, 99)]);
+    let (record, reply) = after(Rmw::BitField { steps: &set }, &string(b"\xff", Some(SOON)));
+    assert_eq!(
+        reply,
+        replies(vec![CollectionReply::Integer(15), CollectionReply::Integer(0), CollectionReply::Nil])
+    );
+    assert_eq!(
+        visible(&record),
+        live(b"\xf1\0\0", Some(SOON)),
+        "the string grows even for a write that overflows"
+    );
+    let read = steps(&[(BitAction::Get, 6, 0)]);
+    let effect = run(Rmw::BitField { steps: &read }, &record);
+    assert_eq!(effect, RmwEffect::none(replies(vec![CollectionReply::Integer(4)])));
+    let far = steps(&[(BitAction::Set, STRING_BYTES_MAX * 8 - 3, 1)]);
+    let rejected = apply(&Rmw::BitField { steps: &far }, &Record::ABSENT, NOW, ACTOR);
+    assert_eq!(rejected, Err(RmwError::TooLong));
+}
+
+#[test]
+fn add_updates_only_the_cell_of_its_actor() {
+    let (record, reply) = after(Rmw::Add { delta: 5 }, &counter(Some(SOON)));
+    assert_eq!((visible(&record), reply), (live(b"22", Some(SOON)), RmwReply::Integer(22)));
+    let row = run(Rmw::Add { delta: 5 }, &counter(None)).row.unwrap();
+    assert_eq!(row.cell, Cell::Counter { actor: ACTOR });
+    assert_eq!(row.body, NewBody::Counter { base: version(5), sum: 8 });
+}
+
+#[test]
+fn add_starts_a_cell_on_the_current_base() {
+    for (record, base) in [
+        (Record::ABSENT, Version::ZERO),
+        (Record::from_register(version(5), None, None), version(5)),
+        (string(b"0", None), version(5)),
+        (counter(None).merge(&Record::from_register(version(8), None, Some(b"0"))), version(8)),
+    ] {
+        let row = run(Rmw::Add { delta: -2 }, &record).row.unwrap();
+        assert_eq!(row.body, NewBody::Counter { base, sum: -2 });
+        assert_eq!(after(Rmw::Add { delta: -2 }, &record).1, RmwReply::Integer(-2));
+    }
+}
+
+#[test]
+fn add_to_an_expired_key_starts_a_register() {
+    let (record, reply) = after(Rmw::Add { delta: 3 }, &expired());
+    assert_eq!((visible(&record), reply), (live(b"3", None), RmwReply::Integer(3)));
+    assert_eq!(run(Rmw::Add { delta: 3 }, &expired()).row.unwrap().cell, Cell::Register);
+}
+
+#[test]
+fn add_rejects_non_integers_and_overflow() {
+    let add = |record: &Record, delta| apply(&Rmw::Add { delta }, record, NOW, ACTOR);
+    for text in [&b"abc"[..], b"", b" 1", b"1.0", b"9223372036854775808"] {
+        assert_eq!(add(&string(text, None), 1), Err(RmwError::NotAnInteger));
+    }
+    assert_eq!(add(&string(b"9223372036854775807", None), 1), Err(RmwError::Overflow));
+    assert_eq!(add(&string(b"-9223372036854775808", None), -1), Err(RmwError::Overflow));
+    assert!(add(&string(b"9223372036854775806", None), 1).is_ok());
+}
+
+#[test]
+fn add_float_writes_text_and_keeps_the_expiry() {
+    let add = |delta| Rmw::AddFloat { delta };
+    let (record, reply) = after(add(b"0.1"), &string(b"10.50", Some(SOON)));
+    assert_eq!((visible(&record), reply), (live(b"10.6", Some(SOON)), bytes(b"10.6")));
+    assert_eq!(after(add(b"0.5"), &counter(None)).1, bytes(b"17.5"));
+    assert_eq!(after(add(b"5.0e3"), &Record::ABSENT).1, bytes(b"5000"));
+    let rejected = |record: &Record, delta| apply(&Rmw::AddFloat { delta }, record, NOW, ACTOR).unwrap_err();
+    assert_eq!(rejected(&string(b"abc", None), b"1"), RmwError::NotAFloat);
+    assert_eq!(rejected(&string(b"", None), b"1"), RmwError::NotAFloat);
+    assert_eq!(rejected(&Record::ABSENT, b"1 "), RmwError::NotAFloat);
+    assert_eq!(rejected(&Record::ABSENT, b"inf"), RmwError::NotFinite);
+}
+
+#[test]
+fn delete_replies_whether_the_key_existed() {
+    for record in [string(b"v", None), counter(Some(SOON))] {
+        let (record, reply) = after(Rmw::Delete, &record);
+        assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
+    }
+    for record in [Record::ABSENT, expired(), Record::from_register(version(5), None, None)] {
+        let effect = run(Rmw::Delete, &record);
+        assert_eq!(effect, RmwEffect::none(RmwReply::Integer(0)));
+    }
+}
+
+#[test]
+fn conditional_deletes_preserve_concurrent_writes() {
+    let at = |hlc| Rmw::DeleteIfVersion { version: version(hlc) };
+    assert_eq!(run(at(5), &counter(None)).reply, RmwReply::Integer(0));
+    assert_eq!(visible(&after(at(6), &counter(None)).0), None);
+    assert_eq!(run(at(6), &Record::ABSENT).reply, RmwReply::Integer(0));
+    let equal = |value| Rmw::DeleteIfEqual { value };
+    assert_eq!(visible(&after(equal(b"17"), &counter(None)).0), None);
+    assert_eq!(run(equal(b"16"), &counter(None)), RmwEffect::none(RmwReply::Integer(0)));
+    assert_eq!(run(equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
+}
+
+/// Rows: the present expiry; columns: condition, whether EXPIRE to `SOON` is done.
+#[test]
+fn expire_honors_its_conditions() {
+    use ExpireCondition::{Always, Gt, Lt, Nx, Xx, XxLt};
+    let sooner = Some(UnixMillis(4_000));
+    for (current, allowed) in [
+        (None, vec![Always, Nx, Lt]),
+        (sooner, vec![Always, Xx, Gt]),
+        (Some(SOON), vec![Always, Xx]),
+        (Some(LATER), vec![Always, Xx, Lt, XxLt]),
+    ] {
+        for condition in [Always, Nx, Xx, Gt, Lt, XxLt] {
+            let (record, reply) = after(Rmw::Expire { at: SOON, condition }, &string(b"v", current));
+            let is_satisfied = allowed.contains(&condition);
+            assert_eq!(reply, RmwReply::Integer(i64::from(is_satisfied)), "{current:?} {condition:?}");
+            assert_eq!(visible(&record), live(b"v", if is_satisfied { Some(SOON) } else { current }));
+        }
+    }
+}
+
+#[test]
+fn expire_in_the_past_deletes_and_expire_of_an_absent_key_does_nothing() {
+    let expire = |at| Rmw::Expire { at, condition: ExpireCondition::Always };
+    let (record, reply) = after(expire(NOW), &string(b"v", None));
+    assert_eq!((visible(&record), reply), (None, RmwReply::Integer(1)));
+    assert_eq!(run(expire(SOON), &Record::ABSENT), RmwEffect::none(RmwReply::Integer(0)));
+    assert_eq!(visible(&after(expire(SOON), &counter(None)).0), live(b"17", Some(SOON)));
+}
+
+#[test]
+fn persist_removes_an_expiry_once() {
+    let (record, reply) = after(Rmw::Persist, &counter(Some(SOON)));
+    assert_eq!((visible(&record), reply), (live(b"17", None), RmwReply::Integer(1)));
+    for record in [record, Record::ABSENT, expired()] {
+        assert_eq!(run(Rmw::Persist, &record), RmwEffect::none(RmwReply::Integer(0)));
+    }
+}
+
+fn any_value() -> impl Strategy<Value = Vec<u8>> {
+    prop_oneof![
+        prop::collection::vec(any::<u8>(), 0..20),
+        any::<i64>().prop_map(|number| number.to_string().into_bytes()),
+        (-100i64..100).prop_map(|number| number.to_string().into_bytes()),
+    ]
+}
+
+fn any_expiry() -> impl Strategy<Value = ExpiryChange> {
+    prop_oneof![
+        Just(ExpiryChange::Keep),
+        Just(ExpiryChange::Clear),
+        (0u64..3_000).prop_map(|at| ExpiryChange::At(UnixMillis(at))),
+    ]
+}
+
+/// A read-modify-write of kind `kind`; the other arguments fill whatever fields it has.
+fn rmw_of(kind: u8, value: &[u8], number: i64, expiry: ExpiryChange, get: bool) -> Rmw<'_> {
+    let size = number.unsigned_abs();
+    let condition = [SetCondition::Always, SetCondition::Nx, SetCondition::Xx][(size % 3) as usize];
+    match kind % 13 {
+        0 => {
+            let form = [None, Some(StringEncoding::Text), Some(StringEncoding::Raw)][(size % 5 % 3) as usize];
+            Rmw::Set { value, form, condition, expiry, get }
+        }
+        1 => Rmw::GetDelete,
+        2 => Rmw::GetExpire { expiry },
+        3 => append(value),
+        4 => set_range(size % 50, value),
+        5 => Rmw::SetBit { offset: size % 200, bit: get },
+        6 => Rmw::Add { delta: number },
+        7 => Rmw::AddFloat { delta: value },
+        8 => Rmw::Delete,
+        9 => Rmw::DeleteIfVersion { version: version(size) },
+        10 if get => Rmw::SetIfVersion { version: version(size), value, expiry: Some(UnixMillis(size)) },
+        10 => Rmw::DeleteIfEqual { value },
+        11 => {
+            use ExpireCondition::{Always, Gt, Lt, Nx, Xx, XxLt};
+            let condition = [Always, Nx, Xx, Gt, Lt, XxLt][(size % 6) as usize];
+            Rmw::Expire { at: UnixMillis(size % 3_000), condition }
+        }
+        _ => Rmw::Persist,
+    }
+}
+
+proptest! {
+    #[test]
+    fn rmws_round_trip(
+        kind in any::<u8>(), value in any_value(), number in any::<i64>(), expiry in any_expiry(), get in any::<bool>(),
+    ) {
+        let rmw = rmw_of(kind, &value, number, expiry, get);
+        let mut wire = Vec::new();
+        rmw.encode(&mut wire);
+        prop_assert_eq!(Rmw::decode(&wire), Ok(rmw));
+    }
+
+    #[test]
+    fn replies_round_trip(value in any_value(), number in any::<i64>()) {
+        for reply in [RmwReply::Done, RmwReply::Nil, RmwReply::Integer(number), RmwReply::Bytes(value)] {
+            let mut wire = Vec::new();
+            reply.encode(&mut wire);
+            prop_assert_eq!(RmwReply::decode(&wire), Ok(reply));
+        }
+    }
+
+    #[test]
+    fn hostile_bytes_decode_to_an_error_or_to_themselves(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+        let mut wire = Vec::new();
+        if let Ok(rmw) = Rmw::decode(&bytes) {
+            rmw.encode(&mut wire);
+            prop_assert_eq!(&wire, &bytes);
+        }
+        wire.clear();
+        if let Ok(reply) = RmwReply::decode(&bytes) {
+            reply.encode(&mut wire);
+            prop_assert_eq!(&wire, &bytes);
+        }
+        for code in bytes {
+            if let Ok(error) = RmwError::from_code(code) {
+                prop_assert_eq!(error.code(), code);
+            }
+        }
+    }
+
+    /// A history of changes of one key, seen by clients, is that of a plain optional string with an expiry.
+    #[test]
+    fn histories_agree_with_a_string_variable(
+        steps in prop::collection::vec((any::<u8>(), any_value(), -500i64..500, any_expiry(), any::<bool>()), 1..30),
+    ) {
+        let mut record = Record::ABSENT;
+        let mut model: Option<(Vec<u8>, Option<UnixMillis>)> = None;
+        for (kind, value, number, expiry, get) in steps {
+            let rmw = rmw_of(kind, &value, number, expiry, get);
+            if let Ok(effect) = apply(&rmw, &record, NOW, ACTOR) {
+                model = model_after(model, &rmw, &effect.reply);
+                record = after(rmw, &record).0;
+            }
+            prop_assert_eq!(visible(&record), model.clone(), "after {:?}", rmw);
+        }
+    }
+}
+
+type Variable = Option<(Vec<u8>, Option<UnixMillis>)>;
+
+/// The model: what each change makes of a variable. Where a change has a condition, its reply says if it held.
+fn model_after(old: Variable, rmw: &Rmw<'_>, reply: &RmwReply) -> Variable {
+    let old_expiry = old.as_ref().and_then(|(_, expiry)| *expiry);
+    let changed = |effect: ExpiryChange| match effect {
+        ExpiryChange::Keep => old_expiry,
+        ExpiryChange::Clear => None,
+        ExpiryChange::At(at) => Some(at),
+    };
+    let text = || old.clone().map(|(value, _)| value).unwrap_or_default();
+    let padded = |length: usize| {
+        let mut text = text();
+        text.resize(text.len().max(length), 0);
+        text
+    };
+    let done = *reply == RmwReply::Integer(1);
+    let new = match *rmw {
+        Rmw::Set { value, condition, expiry, .. } => {
+            let is_satisfied = match condition {
+                SetCondition::Always => true,
+                SetCondition::Nx => old.is_none(),
+                SetCondition::Xx => old.is_some(),
+            };
+            if is_satisfied { Some((value.to_vec(), changed(expiry))) } else { old.clone() }
+        }
+        Rmw::GetDelete => None,
+        Rmw::GetExpire { expiry } => old.clone().map(|(value, _)| (value, changed(expiry))),
+        Rmw::Append { value, .. } => Some(([&text(), value].concat(), old_expiry)),
+        Rmw::SetRange { value: b"", .. } => old.clone(),
+        Rmw::SetRange { offset, value, .. } => {
+            let mut text = padded(offset as usize + value.len());
+            text[offset as usize..offset as usize + value.len()].copy_from_slice(value);
+            Some((text, old_expiry))
+        }
+        Rmw::SetBit { offset, bit } => {
+            let mut text = padded(offset as usize / 8 + 1);
+            let mask = 128 >> (offset % 8);
+            let byte = &mut text[offset as usize / 8];
+            *byte = if bit { *byte | mask } else { *byte & !mask };
+            Some((text, old_expiry))
+        }
+        Rmw::Add { delta } => {
+            let start: i64 =
+                if old.is_some() { String::from_utf8(text()).unwrap().parse().unwrap() } else { 0 };
+            Some(((start + delta).to_string().into_bytes(), old_expiry))
+        }
+        Rmw::AddFloat { .. } => {
+            let RmwReply::Bytes(sum) = reply else { panic!("a float sum is text") };
+            Some((sum.clone(), old_expiry))
+        }
+        Rmw::Delete => None,
+        Rmw::DeleteIfVersion { .. } => old.clone().filter(|_| !done),
+        Rmw::SetIfVersion { value, expiry, .. } if *reply == RmwReply::Done => Some((value.to_vec(), expiry)),
+        Rmw::SetIfVersion { .. } => old.clone(),
+        Rmw::DeleteIfEqual { value } => old.clone().filter(|(old, _)| old != value),
+        Rmw::Expire { at, .. } if done => old.clone().map(|(value, _)| (value, Some(at))),
+        Rmw::Expire { .. } => old.clone(),
+        Rmw::Persist => old.clone().map(|(value, _)| (value, None)),
+        Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. } => {
+            unreachable!("siblings have a separate model")
+        }
+        Rmw::Collection { .. } | Rmw::BitField { .. } => {
+            unreachable!("collections and bit fields have separate models")
+        }
+    };
+    new.filter(|(_, expiry)| expiry.is_none_or(|at| at > NOW))
+}

@@ -1,0 +1,360 @@
+//! The binary form of read-modify-writes and of their answers, inside peer messages.
+//!
+//! One byte says which; then come the fixed fields, little-endian; then the value, to the end. Decoding borrows,
+//! checks everything and allocates nothing but the reply's own bytes.
+
+use gyre_collections::{CollectionError, CollectionReply};
+use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
+
+use super::context::CausalContext;
+use super::{ExpireCondition, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, bitfield};
+
+/// The bytes are not a read-modify-write, or not an answer to one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed read-modify-write")]
+pub struct MalformedRmw;
+
+const SET: u8 = 1;
+const GET_DELETE: u8 = 2;
+const GET_EXPIRE: u8 = 3;
+const APPEND: u8 = 4;
+const SET_RANGE: u8 = 5;
+const SET_BIT: u8 = 6;
+const ADD: u8 = 7;
+const ADD_FLOAT: u8 = 8;
+const DELETE: u8 = 9;
+const DELETE_IF_VERSION: u8 = 10;
+const DELETE_IF_EQUAL: u8 = 11;
+const EXPIRE: u8 = 12;
+const PERSIST: u8 = 13;
+const SET_SIBLING: u8 = 14;
+const DELETE_SIBLINGS: u8 = 15;
+const SET_IF_VERSION: u8 = 16;
+const COLLECTION: u8 = 17;
+const BIT_FIELD: u8 = 18;
+
+impl<'a> Rmw<'a> {
+    /// Appends the binary form to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match *self {
+            Rmw::Set { value, form, condition, expiry, get } => {
+                out.extend_from_slice(&[SET, condition as u8, u8::from(get), StringEncoding::code(form)]);
+                put_expiry(out, expiry);
+                out.extend_from_slice(value);
+            }
+            Rmw::SetIfVersion { version, value, expiry } => {
+                put_tail(out, SET_IF_VERSION, &version.hlc.0.to_le_bytes());
+                out.extend_from_slice(&version.node.to_le_bytes());
+                put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
+                out.extend_from_slice(value);
+            }
+            Rmw::GetDelete => out.push(GET_DELETE),
+            Rmw::GetExpire { expiry } => {
+                out.push(GET_EXPIRE);
+                put_expiry(out, expiry);
+            }
+            Rmw::Append { value, bytes_max } => {
+                put_tail(out, APPEND, &bytes_max.to_le_bytes());
+                out.extend_from_slice(value);
+            }
+            Rmw::SetRange { offset, value, bytes_max } => {
+                put_tail(out, SET_RANGE, &offset.to_le_bytes());
+                out.extend_from_slice(&bytes_max.to_le_bytes());
+                out.extend_from_slice(value);
+            }
+            Rmw::SetBit { offset, bit } => {
+                out.extend_from_slice(&[SET_BIT, u8::from(bit)]);
+                out.extend_from_slice(&offset.to_le_bytes());
+            }
+            Rmw::BitField { steps } => put_tail(out, BIT_FIELD, steps),
+            Rmw::Add { delta } => put_tail(out, ADD, &delta.to_le_bytes()),
+            Rmw::AddFloat { delta } => put_tail(out, ADD_FLOAT, delta),
+            Rmw::Delete => out.push(DELETE),
+            Rmw::DeleteIfVersion { version } => {
+                put_tail(out, DELETE_IF_VERSION, &version.hlc.0.to_le_bytes());
+                out.extend_from_slice(&version.node.to_le_bytes());
+            }
+            Rmw::DeleteIfEqual { value } => put_tail(out, DELETE_IF_EQUAL, value),
+            Rmw::Expire { at, condition } => {
+                out.extend_from_slice(&[EXPIRE, condition as u8]);
+                out.extend_from_slice(&at.0.to_le_bytes());
+            }
+            Rmw::Persist => out.push(PERSIST),
+            Rmw::SetSibling { context, value, expiry } => {
+                out.push(SET_SIBLING);
+                // Bounded by TOKEN_BYTES_MAX where it comes from.
+                out.extend_from_slice(&u32::try_from(context.len()).unwrap_or(u32::MAX).to_le_bytes());
+                out.extend_from_slice(context);
+                put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
+                out.extend_from_slice(value);
+            }
+            Rmw::DeleteSiblings { context } => put_tail(out, DELETE_SIBLINGS, context),
+            Rmw::Collection { commands } => put_tail(out, COLLECTION, commands),
+        }
+    }
+
+    /// Reads what [`Rmw::encode`] wrote; `bytes` must hold nothing else.
+    pub fn decode(bytes: &'a [u8]) -> Result<Rmw<'a>, MalformedRmw> {
+        let mut reader = Reader(bytes);
+        let rmw = match reader.u8()? {
+            SET => {
+                let condition = reader.set_condition()?;
+                let get = reader.bool()?;
+                let form = StringEncoding::from_code(reader.u8()?).ok_or(MalformedRmw)?;
+                let expiry = reader.expiry()?;
+                Rmw::Set { value: reader.rest(), form, condition, expiry, get }
+            }
+            GET_DELETE => Rmw::GetDelete,
+            GET_EXPIRE => Rmw::GetExpire { expiry: reader.expiry()? },
+            APPEND => {
+                let bytes_max = reader.u64()?;
+                Rmw::Append { value: reader.rest(), bytes_max }
+            }
+            SET_RANGE => {
+                let (offset, bytes_max) = (reader.u64()?, reader.u64()?);
+                Rmw::SetRange { offset, value: reader.rest(), bytes_max }
+            }
+            SET_BIT => {
+                let bit = reader.bool()?;
+                Rmw::SetBit { offset: reader.u64()?, bit }
+            }
+            BIT_FIELD => {
+                let steps = reader.rest();
+                bitfield::steps(steps).ok_or(MalformedRmw)?;
+                Rmw::BitField { steps }
+            }
+            ADD => Rmw::Add { delta: reader.i64()? },
+            ADD_FLOAT => Rmw::AddFloat { delta: reader.rest() },
+            DELETE => Rmw::Delete,
+            DELETE_IF_VERSION => Rmw::DeleteIfVersion { version: reader.version()? },
+            SET_IF_VERSION => {
+                let (version, expiry) = (reader.version()?, reader.new_expiry()?);
+                Rmw::SetIfVersion { version, value: reader.rest(), expiry }
+            }
+            DELETE_IF_EQUAL => Rmw::DeleteIfEqual { value: reader.rest() },
+            EXPIRE => {
+                let condition = reader.expire_condition()?;
+                Rmw::Expire { at: UnixMillis(reader.u64()?), condition }
+            }
+            PERSIST => Rmw::Persist,
+            SET_SIBLING => {
+                let (context, expiry) = (reader.context()?, reader.new_expiry()?);
+                Rmw::SetSibling { context, value: reader.rest(), expiry }
+            }
+            DELETE_SIBLINGS => Rmw::DeleteSiblings { context: checked(reader.rest())? },
+            COLLECTION => Rmw::Collection { commands: reader.rest() },
+            _ => return Err(MalformedRmw),
+        };
+        reader.end()?;
+        Ok(rmw)
+    }
+}
+
+const DONE: u8 = 1;
+const NIL: u8 = 2;
+const INTEGER: u8 = 3;
+const BYTES: u8 = 4;
+const REPLIES: u8 = 5;
+/// In the place of an answer; none begins so.
+const ERROR: u8 = 0xff;
+
+impl RmwReply {
+    /// Appends the binary form to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            RmwReply::Done => out.push(DONE),
+            RmwReply::Nil => out.push(NIL),
+            RmwReply::Integer(number) => put_tail(out, INTEGER, &number.to_le_bytes()),
+            RmwReply::Bytes(bytes) => put_tail(out, BYTES, bytes),
+            RmwReply::Replies(results) => {
+                out.push(REPLIES);
+                for result in results {
+                    let mut encoded = Vec::new();
+                    match result {
+                        Ok(result) => result.encode(&mut encoded),
+                        Err(CollectionError(text)) => put_tail(&mut encoded, ERROR, text.as_bytes()),
+                    }
+                    varint::put(out, encoded.len() as u64);
+                    out.extend_from_slice(&encoded);
+                }
+            }
+        }
+    }
+
+    /// Reads what [`RmwReply::encode`] wrote; `bytes` must hold nothing else.
+    pub fn decode(bytes: &[u8]) -> Result<RmwReply, MalformedRmw> {
+        let mut reader = Reader(bytes);
+        let reply = match reader.u8()? {
+            DONE => RmwReply::Done,
+            NIL => RmwReply::Nil,
+            INTEGER => RmwReply::Integer(reader.i64()?),
+            BYTES => RmwReply::Bytes(reader.rest().to_vec()),
+            REPLIES => {
+                let (mut results, mut rest) = (Vec::new(), reader.rest());
+                while !rest.is_empty() {
+                    let (length, after) = varint::take(rest).ok_or(MalformedRmw)?;
+                    let length = usize::try_from(length).map_err(|_| MalformedRmw)?;
+                    let (encoded, after) = after.split_at_checked(length).ok_or(MalformedRmw)?;
+                    results.push(decode_reply(encoded)?);
+                    rest = after;
+                }
+                RmwReply::Replies(results)
+            }
+            _ => return Err(MalformedRmw),
+        };
+        reader.end()?;
+        Ok(reply)
+    }
+}
+
+fn decode_reply(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>, MalformedRmw> {
+    if let Some((&ERROR, text)) = bytes.split_first() {
+        let text = String::from_utf8(text.to_vec()).map_err(|_| MalformedRmw)?;
+        return Ok(Err(CollectionError(text.into())));
+    }
+    CollectionReply::decode(bytes).map(Ok).map_err(|_| MalformedRmw)
+}
+
+impl RmwError {
+    /// The error's number on the wire. Numbers are never reused.
+    pub fn code(self) -> u8 {
+        match self {
+            RmwError::NotAnInteger => 1,
+            RmwError::Overflow => 2,
+            RmwError::NotAFloat => 3,
+            RmwError::NotFinite => 4,
+            RmwError::TooLong => 5,
+            RmwError::SiblingTooLong => 6,
+            RmwError::BadContext => 7,
+            RmwError::ContextAhead => 8,
+            RmwError::WrongType => 9,
+            RmwError::KeyTooLong => 10,
+            RmwError::KeyRepeatedTooOften => 11,
+        }
+    }
+
+    /// The error of number `code`.
+    pub fn from_code(code: u8) -> Result<RmwError, MalformedRmw> {
+        Ok(match code {
+            1 => RmwError::NotAnInteger,
+            2 => RmwError::Overflow,
+            3 => RmwError::NotAFloat,
+            4 => RmwError::NotFinite,
+            5 => RmwError::TooLong,
+            6 => RmwError::SiblingTooLong,
+            7 => RmwError::BadContext,
+            8 => RmwError::ContextAhead,
+            9 => RmwError::WrongType,
+            10 => RmwError::KeyTooLong,
+            11 => RmwError::KeyRepeatedTooOften,
+            _ => return Err(MalformedRmw),
+        })
+    }
+}
+
+fn put_tail(out: &mut Vec<u8>, tag: u8, tail: &[u8]) {
+    out.push(tag);
+    out.extend_from_slice(tail);
+}
+
+fn put_expiry(out: &mut Vec<u8>, expiry: ExpiryChange) {
+    match expiry {
+        ExpiryChange::Keep => out.push(0),
+        ExpiryChange::Clear => out.push(1),
+        ExpiryChange::At(at) => put_tail(out, 2, &at.0.to_le_bytes()),
+    }
+}
+
+/// A context that parses.
+fn checked(context: &[u8]) -> Result<&[u8], MalformedRmw> {
+    CausalContext::decode(context).map(|_| context).map_err(|_| MalformedRmw)
+}
+
+/// Takes fields off the front of a message.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedRmw> {
+        let (head, rest) = self.0.split_first_chunk::<N>().ok_or(MalformedRmw)?;
+        self.0 = rest;
+        Ok(*head)
+    }
+
+    fn u8(&mut self) -> Result<u8, MalformedRmw> {
+        self.array::<1>().map(|[byte]| byte)
+    }
+
+    fn u64(&mut self) -> Result<u64, MalformedRmw> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn i64(&mut self) -> Result<i64, MalformedRmw> {
+        self.array().map(i64::from_le_bytes)
+    }
+
+    fn bool(&mut self) -> Result<bool, MalformedRmw> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(MalformedRmw),
+        }
+    }
+
+    fn version(&mut self) -> Result<Version, MalformedRmw> {
+        Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
+    }
+
+    /// That of a value that is written whatever was there.
+    fn new_expiry(&mut self) -> Result<Option<UnixMillis>, MalformedRmw> {
+        match self.expiry()? {
+            ExpiryChange::Clear => Ok(None),
+            ExpiryChange::At(at) => Ok(Some(at)),
+            ExpiryChange::Keep => Err(MalformedRmw),
+        }
+    }
+
+    fn expiry(&mut self) -> Result<ExpiryChange, MalformedRmw> {
+        match self.u8()? {
+            0 => Ok(ExpiryChange::Keep),
+            1 => Ok(ExpiryChange::Clear),
+            2 => Ok(ExpiryChange::At(UnixMillis(self.u64()?))),
+            _ => Err(MalformedRmw),
+        }
+    }
+
+    fn set_condition(&mut self) -> Result<SetCondition, MalformedRmw> {
+        [SetCondition::Always, SetCondition::Nx, SetCondition::Xx]
+            .get(usize::from(self.u8()?))
+            .copied()
+            .ok_or(MalformedRmw)
+    }
+
+    fn expire_condition(&mut self) -> Result<ExpireCondition, MalformedRmw> {
+        [
+            ExpireCondition::Always,
+            ExpireCondition::Nx,
+            ExpireCondition::Xx,
+            ExpireCondition::Gt,
+            ExpireCondition::Lt,
+            ExpireCondition::XxLt,
+        ]
+        .get(usize::from(self.u8()?))
+        .copied()
+        .ok_or(MalformedRmw)
+    }
+
+    fn context(&mut self) -> Result<&'a [u8], MalformedRmw> {
+        let length = usize::try_from(u32::from_le_bytes(self.array()?)).map_err(|_| MalformedRmw)?;
+        let (context, rest) = self.0.split_at_checked(length).ok_or(MalformedRmw)?;
+        self.0 = rest;
+        checked(context)
+    }
+
+    fn rest(&mut self) -> &'a [u8] {
+        std::mem::take(&mut self.0)
+    }
+
+    fn end(&self) -> Result<(), MalformedRmw> {
+        if self.0.is_empty() { Ok(()) } else { Err(MalformedRmw) }
+    }
+}

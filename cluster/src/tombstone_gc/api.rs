@@ -1,0 +1,56 @@
+//! Effects and status of tombstone GC.
+
+use gyre_storage::{GcWatermark, Hlc, Slot};
+
+use crate::node::NodeId;
+
+/// An action for the shell to perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum GcEffect {
+    /// Send a message. No reply is expected.
+    Send {
+        to: NodeId,
+        /// The encoded [`GcMessage`](super::GcMessage).
+        bytes: Vec<u8>,
+    },
+    /// Raise these GC watermarks ([`gyre_storage::Store::raise_gc_watermarks`]). Pass the result to
+    /// [`TombstoneGc::raised`](super::TombstoneGc::raised).
+    RaiseWatermarks(Vec<(Slot, GcWatermark)>),
+    /// Run a step of tombstone GC ([`gyre_storage::Store::purge_slots`]). Pass the result to
+    /// [`TombstoneGc::purged`](super::TombstoneGc::purged).
+    Purge {
+        /// The slots, each with the position prefix at which to resume.
+        slots: Vec<(Slot, Option<u64>)>,
+        /// Maximum number of keys to examine across all slots.
+        keys: usize,
+    },
+}
+
+/// The state of tombstone GC, and its totals since it started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GcStatus {
+    /// Keys examined.
+    pub keys_examined: u64,
+    pub keys: u64,
+    /// Rows removed.
+    pub rows: u64,
+    /// Slots with dead rows that have yet to be removed.
+    pub slots_waiting: usize,
+    /// The lowest `hidden` watermark among this node's slots; [`Hlc::ZERO`] if any slot has none.
+    pub oldest_watermark: Hlc,
+    /// Replicas without a recent progress report. The watermarks of their slots cannot advance.
+    pub unresponsive: Vec<NodeId>,
+    /// Members that hold, or may hold, data for other nodes that is older than the grace period. No watermark
+    /// can pass that data.
+    pub holding_old_data: Vec<NodeId>,
+}
+
+impl GcStatus {
+    /// All nodes that block tombstone GC, sorted by id.
+    pub fn blocked_by(&self) -> Vec<NodeId> {
+        let mut nodes = [self.unresponsive.as_slice(), self.holding_old_data.as_slice()].concat();
+        nodes.sort_unstable();
+        nodes.dedup();
+        nodes
+    }
+}

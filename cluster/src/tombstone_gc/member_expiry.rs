@@ -1,0 +1,227 @@
+//! Member expiry: detects members that have been down for longer than the grace period, so that tombstone GC
+//! can proceed without them.
+//!
+//! Each node tracks how long it has observed each member to be down, and persists that periodically. Downtime
+//! accrues only while the observer runs and sees a majority of the members up, so neither a shutdown of the
+//! whole cluster nor the isolation of the observer counts. It resets when the member is seen up or has
+//! restarted. Once a member's downtime exceeds the grace period, the observer gossips a vote against it
+//! ([`DowntimeTracker::votes`]).
+//!
+//! A member expires ([`Topology::expire_member`](crate::topology::Topology::expire_member)) when all of the following hold:
+//!
+//! - *Every other* unexpired member is up and votes for the expiry. Tombstone GC cannot proceed while another
+//!   member is down, so a smaller quorum would gain nothing, and any member that has seen the node recently
+//!   has a veto.
+//! - The voters are a majority of all members, so only one side of a network partition can expire a member.
+//! - No other replica of any of its slots is expired, and all of them have computed their retention floor
+//!   since they started. (A node that returned empty does so only after anti-entropy has covered all of its
+//!   slots with all of their replicas.) A slot thus loses one replica at a time, as with a disk failure, and
+//!   is fully replicated again before it can lose the next.
+//! - Each of its slots has another replica.
+//!
+//! This is a pure core: the shell reports which members are up, persists the downtimes, and performs the
+//! effects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use gyre_storage::SLOTS;
+
+use crate::node::NodeId;
+use crate::ring::Ring;
+use crate::time::MonoMicros;
+use crate::wire::{Malformed, Reader, put_count};
+
+/// Maximum number of members that a node votes to expire at a time.
+pub const VOTES_MAX: usize = 16;
+/// Cap on the time counted between two steps. A longer gap means that the process was frozen and observed
+/// nothing.
+const STEP_MAX: Duration = Duration::from_secs(10);
+/// Downtimes are persisted this many times per grace period, but at most once per `SAVE_EVERY_MIN`. A crash
+/// loses up to one interval.
+const SAVES_PER_GRACE: u32 = 72;
+const SAVE_EVERY_MIN: Duration = Duration::from_secs(1);
+const VERSION: u8 = 1;
+/// Maximum number of entries in the persisted record.
+const DOWNTIMES_MAX: usize = crate::topology::MEMBERS_MAX;
+
+/// A vote to expire a member: the voter has observed this incarnation to be down for longer than the grace
+/// period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ExpiryVote {
+    pub member: NodeId,
+    /// The member's latest known incarnation.
+    pub incarnation: u64,
+}
+
+/// The observed state of another member.
+#[derive(Clone, Debug, Default)]
+pub struct ObservedMember {
+    pub is_up: bool,
+    /// Its latest incarnation in the topology document.
+    pub incarnation: u64,
+    /// Whether it has published a retention floor, which implies that its data is complete.
+    pub is_complete: bool,
+    /// Its expiry votes.
+    pub votes: Vec<ExpiryVote>,
+}
+
+/// An action for the shell to perform.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberExpiryEffect {
+    /// Persist the encoded downtimes.
+    Save(Vec<u8>),
+    /// Mark the member as expired in the topology document.
+    Expire(ExpiryVote),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Downtime {
+    incarnation: u64,
+    duration: Duration,
+}
+
+/// How long this node has observed each member to be down. See the [module](self).
+#[derive(Debug)]
+pub struct DowntimeTracker {
+    node: NodeId,
+    downtimes: BTreeMap<NodeId, Downtime>,
+    votes: Vec<ExpiryVote>,
+    stepped_at: MonoMicros,
+    saved_at: MonoMicros,
+    /// The members in the last persisted record.
+    saved: BTreeSet<NodeId>,
+}
+
+impl DowntimeTracker {
+    /// Creates the tracker of `node`, resuming from the persisted record `saved`, if any.
+    pub fn new(node: NodeId, saved: Option<&[u8]>, now: MonoMicros) -> Result<DowntimeTracker, Malformed> {
+        let downtimes = saved.map_or(Ok(BTreeMap::new()), decode)?;
+        let saved = downtimes.keys().copied().collect();
+        Ok(DowntimeTracker { node, downtimes, votes: Vec::new(), stepped_at: now, saved_at: now, saved })
+    }
+
+    /// This node's expiry votes as of the last step; at most [`VOTES_MAX`].
+    pub fn votes(&self) -> &[ExpiryVote] {
+        &self.votes
+    }
+
+    /// The observed downtime of `member`; `None` if it is not down.
+    pub fn downtime(&self, member: NodeId) -> Option<Duration> {
+        self.downtimes.get(&member).map(|downtime| downtime.duration)
+    }
+
+    /// Advances to `now`. `observed` covers all other members of `ring`, `expired_members` holds the members that have
+    /// already expired, and `is_complete` says whether this node has computed its own retention floor.
+    pub fn step(
+        &mut self,
+        now: MonoMicros,
+        grace: Duration,
+        ring: &Ring,
+        observed: &BTreeMap<NodeId, ObservedMember>,
+        expired_members: &BTreeSet<NodeId>,
+        is_complete: bool,
+    ) -> Vec<MemberExpiryEffect> {
+        let elapsed = now.since(self.stepped_at).min(STEP_MAX);
+        self.stepped_at = now;
+        let up = 1 + observed.values().filter(|observed| observed.is_up).count();
+        let is_majority = 2 * up > ring.members().len();
+        self.accrue(elapsed, is_majority, observed, expired_members);
+        let overdue = self.downtimes.iter().filter(|(_, downtime)| downtime.duration >= grace);
+        self.votes = overdue
+            .map(|(&member, downtime)| ExpiryVote { member, incarnation: downtime.incarnation })
+            .take(VOTES_MAX)
+            .collect();
+        let mut effects = Vec::new();
+        if self.needs_save(now, grace) {
+            (self.saved_at, self.saved) = (now, self.downtimes.keys().copied().collect());
+            effects.push(MemberExpiryEffect::Save(self.encode()));
+        }
+        if is_majority && is_complete {
+            let agreed = self.votes.iter().find(|vote| may_expire(**vote, ring, observed, expired_members));
+            effects.extend(agreed.map(|vote| MemberExpiryEffect::Expire(*vote)));
+        }
+        effects
+    }
+
+    fn accrue(
+        &mut self,
+        elapsed: Duration,
+        is_majority: bool,
+        observed: &BTreeMap<NodeId, ObservedMember>,
+        expired_members: &BTreeSet<NodeId>,
+    ) {
+        let is_down = |member: &NodeId| {
+            !expired_members.contains(member) && observed.get(member).is_some_and(|observed| !observed.is_up)
+        };
+        self.downtimes.retain(|member, _| is_down(member));
+        for (&member, observed) in
+            observed.iter().filter(|(member, _)| **member != self.node && is_down(member))
+        {
+            let fresh = Downtime { incarnation: observed.incarnation, duration: Duration::ZERO };
+            let downtime = self.downtimes.entry(member).or_insert(fresh);
+            if downtime.incarnation != observed.incarnation {
+                *downtime = fresh;
+            }
+            if is_majority {
+                downtime.duration += elapsed;
+            }
+        }
+    }
+
+    fn needs_save(&self, now: MonoMicros, grace: Duration) -> bool {
+        let has_changed = !self.saved.iter().eq(self.downtimes.keys());
+        let every = (grace / SAVES_PER_GRACE).max(SAVE_EVERY_MIN);
+        has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= every)
+    }
+
+    /// `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`, little-endian, ascending by member.
+    fn encode(&self) -> Vec<u8> {
+        let mut out = vec![VERSION];
+        put_count(&mut out, self.downtimes.len());
+        for (member, Downtime { incarnation, duration }) in &self.downtimes {
+            let duration_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+            for number in [member.0, *incarnation, duration_ms] {
+                out.extend_from_slice(&number.to_le_bytes());
+            }
+        }
+        out
+    }
+}
+
+/// Whether the member may expire under the rules in the [module](self) documentation. This node's own consent
+/// is `vote` itself.
+fn may_expire(
+    vote: ExpiryVote,
+    ring: &Ring,
+    observed: &BTreeMap<NodeId, ObservedMember>,
+    expired_members: &BTreeSet<NodeId>,
+) -> bool {
+    let mut others =
+        observed.iter().filter(|(member, _)| **member != vote.member && !expired_members.contains(member));
+    let agree = others.all(|(_, other)| other.is_up && other.is_complete && other.votes.contains(&vote));
+    agree
+        && (0..SLOTS).filter(|&slot| ring.is_replica(vote.member, slot)).all(|slot| {
+            let others = ring.replicas(slot).iter().filter(|&&replica| replica != vote.member);
+            let (all, expired) = others.fold((0, 0), |(all, expired), replica| {
+                (all + 1, expired + usize::from(expired_members.contains(replica)))
+            });
+            all > 0 && expired == 0
+        })
+}
+
+fn decode(bytes: &[u8]) -> Result<BTreeMap<NodeId, Downtime>, Malformed> {
+    let mut reader = Reader::new(bytes);
+    if reader.u8()? != VERSION {
+        return Err(Malformed);
+    }
+    let downtimes = reader.list(DOWNTIMES_MAX, |reader| {
+        let (member, incarnation) = (NodeId(reader.u64()?), reader.u64()?);
+        Ok((member, Downtime { incarnation, duration: Duration::from_millis(reader.u64()?) }))
+    })?;
+    reader.end()?;
+    Ok(downtimes.into_iter().collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,101 @@
+//! Wire format of the progress reports that replicas exchange for tombstone GC.
+//!
+//! ```text
+//! number u64 | part u16 | is last u8 | count u16 × { first slot, last slot: u16 | verified, hidden, settled: u64 }
+//! ```
+//! Integers are little-endian. A complete report consists of all parts with the same number, in order. Slots
+//! are in ascending order.
+
+use gyre_storage::{Hlc, SLOTS, Slot};
+
+use crate::wire::{Malformed, Reader, put_count};
+
+/// Maximum number of slot ranges per message, which keeps it under 32 KiB.
+const REPORTS_MAX: usize = 1_024;
+
+/// A replica's GC progress in one slot. Each field states a fact that stays true.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SlotReport {
+    /// The time up to which it has verified the slot against every other replica.
+    pub verified: Hlc,
+    /// The watermark up to which it hides dead keys.
+    pub hidden: Hlc,
+    /// The watermark for which a further anti-entropy session has shown that no counter depends on a dead
+    /// key.
+    pub settled: Hlc,
+}
+
+impl SlotReport {
+    /// The field-wise minimum.
+    pub fn field_min(self, other: SlotReport) -> SlotReport {
+        SlotReport {
+            verified: self.verified.min(other.verified),
+            hidden: self.hidden.min(other.hidden),
+            settled: self.settled.min(other.settled),
+        }
+    }
+}
+
+/// A replica's GC progress in a range of adjacent slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RangeReport {
+    pub first: Slot,
+    pub last: Slot,
+    /// The progress in each slot of the range.
+    pub progress: SlotReport,
+}
+
+/// One part of a replica's progress report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GcMessage {
+    pub number: u64,
+    pub part: u16,
+    pub is_last: bool,
+    /// Sorted by slot.
+    pub reports: Vec<RangeReport>,
+}
+
+impl GcMessage {
+    /// Splits `reports` into messages.
+    pub(super) fn split(number: u64, reports: &[RangeReport]) -> impl Iterator<Item = GcMessage> + '_ {
+        let parts = reports.len().div_ceil(REPORTS_MAX);
+        reports.chunks(REPORTS_MAX).enumerate().map(move |(part, reports)| GcMessage {
+            number,
+            // There are never more parts than slots.
+            part: u16::try_from(part).unwrap_or(u16::MAX),
+            is_last: part + 1 == parts,
+            reports: reports.to_vec(),
+        })
+    }
+
+    /// Encodes the message.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = self.number.to_le_bytes().to_vec();
+        out.extend_from_slice(&self.part.to_le_bytes());
+        out.push(u8::from(self.is_last));
+        put_count(&mut out, self.reports.len());
+        for RangeReport { first, last, progress } in &self.reports {
+            out.extend_from_slice(&first.to_le_bytes());
+            out.extend_from_slice(&last.to_le_bytes());
+            for clock in [progress.verified, progress.hidden, progress.settled] {
+                out.extend_from_slice(&clock.0.to_le_bytes());
+            }
+        }
+        out
+    }
+
+    /// Decodes a message that spans all of `bytes`.
+    pub fn decode(bytes: &[u8]) -> Result<GcMessage, Malformed> {
+        let mut reader = Reader::new(bytes);
+        let (number, part, is_last) = (reader.u64()?, reader.u16()?, reader.bool()?);
+        let reports = reader.list(REPORTS_MAX, |reader| {
+            let (first, last) = (reader.u16()?, reader.u16()?);
+            let [verified, hidden, settled] = [reader.u64()?, reader.u64()?, reader.u64()?].map(Hlc);
+            Ok(RangeReport { first, last, progress: SlotReport { verified, hidden, settled } })
+        })?;
+        reader.end()?;
+        let is_valid = reports.iter().all(|report| report.first <= report.last && report.last < SLOTS)
+            && reports.is_sorted_by(|a, b| a.last < b.first);
+        if is_valid { Ok(GcMessage { number, part, is_last, reports }) } else { Err(Malformed) }
+    }
+}

@@ -1,0 +1,118 @@
+//! Removes the rows of keys that are dead at the GC watermark, in bounded steps with pauses between them.
+
+use std::time::Duration;
+
+use gyre_storage::{Hlc, PurgeStep, Slot};
+
+use super::api::GcEffect;
+use super::{RETRY_DELAY, TombstoneGc};
+use crate::time::MonoMicros;
+
+/// Maximum number of keys per step.
+const STEP_KEYS: usize = 256;
+/// Maximum number of slots per step. Most slots have few keys or none, so one step per slot would spend most
+/// of its time waiting.
+const STEP_SLOTS: usize = 256;
+/// Pause after a step, as a multiple of its duration.
+const PAUSE_FACTOR: u32 = 9;
+/// Minimum pause after a pass that skipped busy keys.
+const PAUSE_AFTER_BUSY: Duration = Duration::from_secs(1);
+
+/// Progress of a pass that removes the rows of one slot that are dead at `watermark`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Pass {
+    watermark: Hlc,
+    /// The position prefix at which to resume.
+    from: Option<u64>,
+    /// Whether busy keys were skipped, so that the pass must be repeated.
+    is_partial: bool,
+}
+
+impl Pass {
+    /// A new pass from the start of the slot.
+    pub(super) fn new(watermark: Hlc) -> Pass {
+        Pass { watermark, from: None, is_partial: false }
+    }
+}
+
+/// State of row removal.
+#[derive(Debug)]
+pub(super) enum Removal {
+    /// No step is running.
+    Idle {
+        /// The earliest start of the next step.
+        until: MonoMicros,
+    },
+    /// A step is running.
+    Running {
+        /// The step's slots, each with its pass.
+        slots: Vec<(Slot, Pass)>,
+    },
+}
+
+impl TombstoneGc {
+    /// Starts the next removal step, if one is due.
+    pub(super) fn remove(&mut self, now: MonoMicros, effects: &mut Vec<GcEffect>) {
+        self.status.slots_waiting = self.waiting.len();
+        if !matches!(self.removal, Removal::Idle { until } if until <= now) {
+            return;
+        }
+        // Round-robin, so that slots queued again at the front cannot starve the later ones.
+        let next = self.waiting.range(self.cursor..).chain(self.waiting.range(..self.cursor));
+        let slots: Vec<(Slot, Pass)> = next.map(|(&slot, &pass)| (slot, pass)).take(STEP_SLOTS).collect();
+        if slots.is_empty() {
+            return;
+        }
+        effects.push(GcEffect::Purge {
+            slots: slots.iter().map(|&(slot, pass)| (slot, pass.from)).collect(),
+            keys: STEP_KEYS,
+        });
+        self.removal = Removal::Running { slots };
+    }
+
+    /// Handles a step that ran for `elapsed`. `results` has one entry for each slot that the step reached, in
+    /// order, or is `None` if the step failed.
+    pub fn purged(&mut self, now: MonoMicros, elapsed: Duration, results: Option<Vec<PurgeStep>>) {
+        let Removal::Running { slots } = &mut self.removal else { return };
+        let slots = std::mem::take(slots);
+        let Some(results) = results else {
+            self.removal = Removal::Idle { until: now + RETRY_DELAY };
+            return;
+        };
+        let mut pause = elapsed * PAUSE_FACTOR;
+        for ((slot, pass), step) in slots.into_iter().zip(results) {
+            if self.purged_slot(slot, pass, step) {
+                pause = pause.max(PAUSE_AFTER_BUSY);
+            }
+        }
+        self.removal = Removal::Idle { until: now + pause };
+    }
+
+    /// Records the result for one slot. Returns whether the slot needs another pass because busy keys were
+    /// skipped.
+    fn purged_slot(&mut self, slot: Slot, pass: Pass, step: PurgeStep) -> bool {
+        self.cursor = slot;
+        self.status.keys_examined += step.scanned as u64;
+        self.status.keys += step.keys as u64;
+        self.status.rows += step.rows as u64;
+        if self.waiting.get(&slot) != Some(&pass) {
+            // The watermark has advanced in the meantime, so the pass restarts.
+            return false;
+        }
+        let is_partial = pass.is_partial || step.busy > 0;
+        if step.next.is_some() {
+            self.waiting.insert(slot, Pass { from: step.next, is_partial, ..pass });
+            return false;
+        }
+        self.cursor = slot.saturating_add(1);
+        if is_partial {
+            self.waiting.insert(slot, Pass::new(pass.watermark));
+        } else {
+            self.waiting.remove(&slot);
+            if let Some(state) = self.slot_states.get_mut(usize::from(slot)) {
+                state.removed = pass.watermark;
+            }
+        }
+        is_partial
+    }
+}

@@ -1,0 +1,106 @@
+//! Per-slot GC progress reports: stores those of the other replicas, and builds this node's own.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use gyre_storage::{SLOTS, Slot};
+
+use super::message::{GcMessage, RangeReport, SlotReport};
+use crate::node::NodeId;
+use crate::ring::Ring;
+use crate::time::MonoMicros;
+
+/// How long a report stays valid: short enough that its sender is unlikely to have restarted with less data.
+pub(super) const TTL: Duration = Duration::from_secs(100);
+
+/// The latest report of one peer.
+#[derive(Debug, Default)]
+struct PeerReport {
+    /// Sorted by slot.
+    reports: Vec<RangeReport>,
+    /// A sum of its `hidden` and `settled` watermarks, which changes whenever one of them advances.
+    checksum: u64,
+    at: MonoMicros,
+    /// The parts received so far of an incomplete report, and its number.
+    partial: Vec<RangeReport>,
+    number: u64,
+    next_part: u16,
+}
+
+/// The latest reports of all peers.
+#[derive(Debug, Default)]
+pub(super) struct PeerReports(BTreeMap<NodeId, PeerReport>);
+
+impl PeerReports {
+    /// Adds one part of a report by `from`, received at `now`. Returns whether it completes a report in which
+    /// the peer's `hidden` or `settled` watermarks have advanced.
+    pub(super) fn receive(&mut self, now: MonoMicros, from: NodeId, message: GcMessage) -> bool {
+        let GcMessage { number, part, is_last, reports } = message;
+        let peer_report = self.0.entry(from).or_default();
+        if part == 0 {
+            (peer_report.number, peer_report.next_part) = (number, 0);
+            peer_report.partial.clear();
+        }
+        let follows = peer_report
+            .partial
+            .last()
+            .is_none_or(|last| reports.first().is_none_or(|next| last.last < next.first));
+        if peer_report.number != number || peer_report.next_part != part || !follows {
+            return false;
+        }
+        peer_report.partial.extend(reports);
+        peer_report.next_part = part.saturating_add(1);
+        if !is_last {
+            return false;
+        }
+        peer_report.reports = std::mem::take(&mut peer_report.partial);
+        peer_report.at = now;
+        let checksum = progress_checksum(&peer_report.reports);
+        std::mem::replace(&mut peer_report.checksum, checksum) != checksum
+    }
+
+    /// The progress of `peer` in `slot`, if reported within [`TTL`].
+    pub(super) fn get(&self, now: MonoMicros, peer: NodeId, slot: Slot) -> Option<SlotReport> {
+        let peer_report = self.0.get(&peer).filter(|peer_report| now.since(peer_report.at) <= TTL)?;
+        let at = peer_report.reports.partition_point(|report| report.last < slot);
+        peer_report.reports.get(at).filter(|report| report.first <= slot).map(|report| report.progress)
+    }
+
+    /// Discards the report of `peer`.
+    pub(super) fn remove(&mut self, peer: NodeId) {
+        self.0.remove(&peer);
+    }
+
+    /// Discards the reports of nodes that are not in `ring`.
+    pub(super) fn retain_members(&mut self, ring: &Ring) {
+        self.0.retain(|&peer, _| ring.contains(peer));
+    }
+}
+
+fn progress_checksum(reports: &[RangeReport]) -> u64 {
+    let checksum = |report: &RangeReport| {
+        let slots = u64::from(report.last - report.first) + 1;
+        report.progress.hidden.0.wrapping_add(report.progress.settled.0).wrapping_mul(slots)
+    };
+    reports.iter().map(checksum).fold(0, u64::wrapping_add)
+}
+
+/// Builds the report of `node` for each peer: its `progress` in the slots that both replicate.
+pub(super) fn build_reports(
+    ring: &Ring,
+    node: NodeId,
+    progress: impl Fn(Slot) -> SlotReport,
+) -> BTreeMap<NodeId, Vec<RangeReport>> {
+    let mut by_peer: BTreeMap<NodeId, Vec<RangeReport>> = BTreeMap::new();
+    for slot in (0..SLOTS).filter(|&slot| ring.is_replica(node, slot)) {
+        let progress = progress(slot);
+        for &peer in ring.replicas(slot).iter().filter(|&&peer| peer != node) {
+            let reports = by_peer.entry(peer).or_default();
+            match reports.last_mut() {
+                Some(last) if last.last + 1 == slot && last.progress == progress => last.last = slot,
+                _ => reports.push(RangeReport { first: slot, last: slot, progress }),
+            }
+        }
+    }
+    by_peer
+}

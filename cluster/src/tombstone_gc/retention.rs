@@ -1,0 +1,90 @@
+//! The *retention floor*: the timestamp of the oldest data that a node holds for other nodes. Tombstone GC
+//! must not pass it on any node, or delivering that data could resurrect deleted keys.
+//!
+//! Such data takes three forms. A hint names a key for which another node missed rows. A repair mark says
+//! that other nodes missed rows that no hint names. *Orphaned rows* belong to slots that the node does not
+//! replicate, and have neither a hint nor a mark. They remain either because they could not be deleted at the
+//! time, in which case this module deletes them, or because the node's own actor depends on them, in which
+//! case it rotates the [`Actor`] and deletes them in the next pass.
+
+use gyre_storage::{Hlc, KeyRef, Record, SLOTS, Slot, StorageError, Store};
+
+use crate::actor::{Actor, has_own_cell};
+use crate::node::NodeId;
+use crate::ring::Ring;
+
+/// Page limits of the scan, in keys and bytes.
+const PAGE_KEYS: usize = 256;
+const PAGE_BYTES: usize = 256 << 10;
+/// Number of bits below the slot in a position prefix.
+const SLOT_SHIFT: u32 = 18;
+
+/// The node whose retention floor is computed.
+#[derive(Clone, Debug)]
+pub struct RowHolder {
+    pub node: NodeId,
+    /// The actor id of its current process.
+    pub actor: Actor,
+}
+
+/// Computes the retention floor of `holder`. The result is at most `clock`, the node's hybrid logical clock
+/// at the start of the call, and is [`Hlc::ZERO`] while the node holds data of unknown age. Also deletes
+/// orphaned rows older than `delete_before`.
+///
+/// Scans all slots that the node does not replicate, so call it on a thread that may block.
+pub fn compute_floor(
+    store: &Store,
+    ring: &Ring,
+    holder: &RowHolder,
+    clock: Hlc,
+    delete_before: Hlc,
+) -> Result<Hlc, StorageError> {
+    let is_foreign = |slot: Slot| !ring.is_replica(holder.node, slot);
+    if store.marked_slots()?.iter().any(|&(slot, _)| is_foreign(slot)) {
+        return Ok(Hlc::ZERO);
+    }
+    let mut oldest = store.hint_stats().iter().map(|stats| stats.oldest).fold(clock, Hlc::min);
+    let (actor, mut pins_old_record) = (holder.actor.current(), false);
+    let mut may_delete = |record: &Record| {
+        let is_old = record.newest_version().hlc < delete_before;
+        let is_pinned = is_old && has_own_cell(record, |other| other == actor);
+        pins_old_record |= is_pinned;
+        is_old && !is_pinned
+    };
+    let mut slot = 0;
+    while slot < SLOTS {
+        let end = (slot..SLOTS).find(|&at| is_foreign(at) != is_foreign(slot)).unwrap_or(SLOTS);
+        if is_foreign(slot) {
+            oldest = oldest.min(delete_orphaned_rows(store, slot..end, &mut may_delete)?);
+        }
+        slot = end;
+    }
+    if pins_old_record {
+        holder.actor.rotate();
+    }
+    Ok(oldest)
+}
+
+/// Deletes the old orphaned rows in `slots`, and returns the timestamp of the oldest remaining row.
+fn delete_orphaned_rows(
+    store: &Store,
+    slots: std::ops::Range<Slot>,
+    may_delete: &mut impl FnMut(&Record) -> bool,
+) -> Result<Hlc, StorageError> {
+    let (mut from, end) = (u64::from(slots.start) << SLOT_SHIFT, u64::from(slots.end) << SLOT_SHIFT);
+    let mut oldest = Hlc(u64::MAX);
+    loop {
+        let page = store.scan(None, from, end, PAGE_KEYS, PAGE_BYTES, false)?;
+        for (db, name, record) in &page.entries {
+            let key = KeyRef::new(*db, name);
+            let is_deleted = may_delete(record) && store.delete_fallback_rows(key, record)?;
+            if !is_deleted {
+                oldest = record.rows(key).map(|row| row.version.hlc).fold(oldest, Hlc::min);
+            }
+        }
+        match page.next {
+            Some(next) => from = next,
+            None => return Ok(oldest),
+        }
+    }
+}

@@ -1,0 +1,482 @@
+//! Tests of tombstone GC across cores with in-memory stores, including failures.
+
+use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
+
+use super::retention::{RowHolder, compute_floor};
+use super::*;
+use crate::actor::Actor;
+use crate::ring::RingMember;
+use crate::time::UnixMillis;
+
+/// The wall clock at the start of a test: one year after the Unix epoch.
+const START_MS: u64 = 365 * 86_400_000;
+const GRACE: Duration = Duration::from_secs(600);
+/// The grace period, in milliseconds.
+const GRACE_MS: u64 = 600_000;
+const REPAIR_INTERVAL_MS: u64 = 300_000;
+const ALL_SLOTS: SlotRun = SlotRun { first: 0, last: SLOTS - 1 };
+
+fn ring(nodes: u64, factor: usize) -> Arc<Ring> {
+    let member = |id| RingMember::new(NodeId(id), 8);
+    Arc::new(Ring::build(&(1..=nodes).map(member).collect::<Vec<_>>(), factor))
+}
+
+struct Replica {
+    store: Store,
+    core: TombstoneGc,
+    verified: VerifiedTimes,
+}
+
+/// A cluster with instantaneous messages and steps.
+struct World {
+    ring: Arc<Ring>,
+    at_ms: u64,
+    replicas: BTreeMap<NodeId, Replica>,
+    retention_floors: BTreeMap<NodeId, Hlc>,
+    down: BTreeSet<NodeId>,
+}
+
+impl World {
+    fn new(nodes: u64, factor: usize) -> World {
+        let ring = ring(nodes, factor);
+        let replica = |id| {
+            let store = Store::in_memory();
+            let none = |_| GcWatermark::default();
+            let core = TombstoneGc::new(NodeId(id), GRACE, Arc::clone(&ring), none, MonoMicros(0), clock(0));
+            (NodeId(id), Replica { store, core, verified: VerifiedTimes::default() })
+        };
+        let replicas = (1..=nodes).map(replica).collect();
+        World {
+            ring: Arc::clone(&ring),
+            at_ms: 0,
+            replicas,
+            retention_floors: BTreeMap::new(),
+            down: BTreeSet::new(),
+        }
+    }
+
+    fn now(&self) -> Now {
+        Now { mono: MonoMicros(self.at_ms * 1_000), wall: UnixMillis(START_MS + self.at_ms) }
+    }
+
+    fn is_up(&self, node: NodeId) -> bool {
+        !self.down.contains(&node)
+    }
+
+    /// Every node that is up and not in `excluded` completes anti-entropy and publishes its retention floor.
+    fn repair(&mut self, excluded: &[u64]) {
+        let is_included = |node: &NodeId| self.is_up(*node) && !excluded.contains(&node.0);
+        let included: Vec<NodeId> = self.replicas.keys().copied().filter(is_included).collect();
+        for &one in &included {
+            self.retention_floors.insert(one, clock(self.at_ms));
+            for &other in included.iter().filter(|&&other| other != one) {
+                let at = clock(self.at_ms);
+                self.replicas.get_mut(&one).unwrap().verified.record(other, &[ALL_SLOTS], at);
+            }
+        }
+    }
+
+    /// Advances by `ms` in steps of one second, with periodic anti-entropy.
+    fn run(&mut self, ms: u64, excluded: &[u64]) {
+        for _ in 0..ms / 1_000 {
+            self.at_ms += 1_000;
+            if self.at_ms.is_multiple_of(REPAIR_INTERVAL_MS) {
+                self.repair(excluded);
+            }
+            let nodes: Vec<NodeId> = self.replicas.keys().copied().filter(|&node| self.is_up(node)).collect();
+            for node in nodes {
+                self.step(node);
+            }
+        }
+    }
+
+    fn step(&mut self, node: NodeId) {
+        let (now, retention_floors) = (self.now(), self.retention_floors.clone());
+        for _ in 0..1_000 {
+            let mut effects = Vec::new();
+            let Replica { core, verified, .. } = self.replicas.get_mut(&node).unwrap();
+            core.step(now, verified, &retention_floors, &mut effects);
+            if effects.is_empty() {
+                return;
+            }
+            for effect in effects {
+                self.perform(node, effect);
+            }
+        }
+    }
+
+    fn perform(&mut self, node: NodeId, effect: GcEffect) {
+        let mono = self.now().mono;
+        match effect {
+            GcEffect::Send { to, bytes } if self.is_up(to) => {
+                self.replicas.get_mut(&to).unwrap().core.receive(mono, node, &bytes).unwrap();
+            }
+            GcEffect::Send { .. } => {}
+            GcEffect::RaiseWatermarks(raised) => {
+                let at = clock(self.at_ms);
+                let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
+                store.raise_gc_watermarks(&raised).unwrap();
+                core.raised(mono, at, true);
+            }
+            GcEffect::Purge { slots, keys } => {
+                let Replica { store, core, .. } = self.replicas.get_mut(&node).unwrap();
+                let steps = store.purge_slots(&slots, keys).unwrap();
+                core.purged(mono, Duration::ZERO, Some(steps));
+            }
+        }
+    }
+
+    fn put(&self, nodes: &[u64], key: &[u8], at_ms: u64, value: Option<&[u8]>) {
+        for node in nodes {
+            let store = &self.replicas[&NodeId(*node)].store;
+            let mut batch = store.batch();
+            batch.push(&Row {
+                key: KeyRef::new(0, key),
+                cell: Cell::Register,
+                version: Version { hlc: clock(at_ms), node: 1 },
+                expiry: None,
+                body: value.map_or(Body::Tombstone, Body::Value),
+            });
+            store.commit(&mut batch).unwrap();
+        }
+    }
+
+    /// Whether `node` has rows of `key` on its disk.
+    fn has_rows(&self, node: u64, key: &[u8]) -> bool {
+        let store = &self.replicas[&NodeId(node)].store;
+        let slot = u64::from(KeyRef::new(0, key).slot());
+        let page = store.scan(None, slot << 18, (slot + 1) << 18, 100, 1 << 20, true).unwrap();
+        page.entries.iter().any(|(_, name, _)| name == key)
+    }
+
+    fn watermark(&self, node: u64, key: &[u8]) -> GcWatermark {
+        self.replicas[&NodeId(node)].store.gc_watermark(KeyRef::new(0, key).slot())
+    }
+}
+
+fn clock(at_ms: u64) -> Hlc {
+    Hlc::from_millis(START_MS + at_ms)
+}
+
+#[test]
+fn a_tombstone_is_purged_once_it_is_old_and_on_all_replicas() {
+    let mut world = World::new(3, 3);
+    world.put(&[1, 2, 3], b"k", 0, Some(b"v"));
+    world.put(&[1, 2, 3], b"k", 1, None);
+    world.put(&[1, 2, 3], b"live", 2, Some(b"v"));
+    world.run(GRACE_MS, &[]);
+    assert!((1..=3).all(|node| world.has_rows(node, b"k")), "not before the grace period");
+    world.run(2 * GRACE_MS, &[]);
+    for node in 1..=3 {
+        assert!(!world.has_rows(node, b"k") && world.has_rows(node, b"live"));
+        assert_eq!(
+            world.watermark(node, b"k"),
+            world.watermark(1, b"k"),
+            "all replicas have the same watermarks"
+        );
+    }
+    let status = world.replicas[&NodeId(1)].core.status();
+    assert_eq!((status.keys, status.rows, status.slots_waiting), (1, 2, 0));
+    assert!(
+        status.unresponsive.is_empty()
+            && status.holding_old_data.is_empty()
+            && status.oldest_watermark > Hlc::ZERO
+    );
+}
+
+#[test]
+fn no_node_is_reported_as_blocking_within_the_first_grace_period() {
+    let mut world = World::new(3, 3);
+    // No node has run anti-entropy or published a retention floor yet.
+    world.run(GRACE_MS / 2, &[1, 2, 3]);
+    assert_eq!(world.replicas[&NodeId(1)].core.status().blocked_by(), []);
+    world.run(GRACE_MS, &[1, 2, 3]);
+    assert_eq!(world.replicas[&NodeId(1)].core.status().blocked_by(), [1, 2, 3].map(NodeId));
+}
+
+#[test]
+fn a_down_or_unrepaired_replica_blocks_the_watermark() {
+    for is_down in [true, false] {
+        let mut world = World::new(3, 3);
+        world.put(&[1, 2], b"k", 2 * GRACE_MS, None);
+        world.run(GRACE_MS, &[]);
+        if is_down {
+            world.down.insert(NodeId(3));
+        }
+        world.run(5 * GRACE_MS, &[3]);
+        let blocked = world.watermark(1, b"k");
+        assert!((1..=2).all(|node| world.has_rows(node, b"k")), "{blocked:?}");
+        assert!(blocked.hidden <= clock(GRACE_MS));
+        let status = world.replicas[&NodeId(1)].core.status();
+        assert_eq!(status.holding_old_data, [NodeId(3)]);
+        assert_eq!(status.unresponsive, if is_down { vec![NodeId(3)] } else { Vec::new() });
+        // The replica returns and catches up with the others.
+        world.down.clear();
+        world.put(&[3], b"k", 2 * GRACE_MS, None);
+        world.run(3 * GRACE_MS, &[]);
+        assert!((1..=3).all(|node| !world.has_rows(node, b"k")));
+    }
+}
+
+#[test]
+fn a_non_replica_that_holds_old_rows_blocks_the_watermark() {
+    let mut world = World::new(5, 3);
+    let replicas: Vec<u64> =
+        world.ring.replicas(KeyRef::new(0, b"k").slot()).iter().map(|node| node.0).collect();
+    let other = (1..=5).find(|node| !replicas.contains(node)).unwrap();
+    world.put(&replicas, b"k", 0, None);
+    for _ in 0..150 {
+        world.run(20_000, &[]);
+        world.retention_floors.insert(NodeId(other), Hlc::ZERO);
+    }
+    assert!(replicas.iter().all(|&node| world.has_rows(node, b"k")));
+    world.run(3 * GRACE_MS, &[]);
+    assert!(replicas.iter().all(|&node| !world.has_rows(node, b"k")));
+}
+
+#[test]
+fn nothing_is_purged_before_a_further_anti_entropy_session() {
+    let mut world = World::new(3, 3);
+    world.put(&[1, 2, 3], b"k", 0, None);
+    world.repair(&[]);
+    world.at_ms = 3 * GRACE_MS;
+    // The tombstone is old enough, but the verified times are still from the start of the test.
+    for node in 1..=3 {
+        world.retention_floors.insert(NodeId(node), clock(world.at_ms));
+    }
+    world.run(60_000, &[]);
+    assert!(world.watermark(1, b"k").hidden < clock(0));
+    // Anti-entropy completes the earlier watermark, so `hidden` can advance to the next.
+    world.repair(&[]);
+    world.run(60_000, &[]);
+    world.repair(&[]);
+    world.run(150_000, &[]);
+    let watermark = world.watermark(1, b"k");
+    assert!(
+        watermark.hidden > clock(0) && watermark.counted == watermark.hidden && watermark.purged < clock(0),
+        "{watermark:?}"
+    );
+    assert!(world.has_rows(1, b"k"));
+    world.run(250_000, &[]);
+    assert!(world.watermark(1, b"k").purged >= watermark.hidden);
+    assert!(!world.has_rows(1, b"k"));
+}
+
+#[test]
+fn a_restarted_node_resumes_purging() {
+    let mut world = World::new(1, 3);
+    world.put(&[1], b"k", 0, None);
+    let slot = KeyRef::new(0, b"k").slot();
+    let reached = clock(1);
+    let Replica { store, core, .. } = world.replicas.get_mut(&NodeId(1)).unwrap();
+    let watermark = GcWatermark { hidden: reached, counted: reached, purged: reached };
+    store.raise_gc_watermarks(&[(slot, watermark)]).unwrap();
+    let watermarks = |slot| store.gc_watermark(slot);
+    *core = TombstoneGc::new(NodeId(1), GRACE, Arc::clone(&world.ring), watermarks, MonoMicros(0), clock(0));
+    world.run(5_000, &[]);
+    assert!(!world.has_rows(1, b"k"));
+}
+
+#[test]
+fn a_single_node_purges_by_itself() {
+    let mut world = World::new(1, 3);
+    world.put(&[1], b"k", 0, None);
+    world.run(3 * GRACE_MS, &[]);
+    assert!(!world.has_rows(1, b"k"));
+}
+
+#[test]
+fn failed_steps_are_retried_and_reports_from_non_peers_ignored() {
+    let ring = ring(2, 2);
+    let none = |_| GcWatermark::default();
+    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring, none, MonoMicros(0), clock(0));
+    assert!(core.receive(MonoMicros(0), NodeId(2), b"x").is_err());
+    let reached = SlotReport { verified: clock(9), hidden: clock(8), settled: clock(7) };
+    let reports = [
+        RangeReport { first: 0, last: 5, progress: reached },
+        RangeReport { first: 9, last: 9, progress: reached },
+    ];
+    let message = GcMessage { number: 1, part: 0, is_last: true, reports: reports.to_vec() };
+    core.receive(MonoMicros(0), NodeId(3), &message.encode()).unwrap();
+    core.receive(MonoMicros(0), NodeId(1), &message.encode()).unwrap();
+    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 4), None);
+    core.receive(MonoMicros(0), NodeId(2), &message.encode()).unwrap();
+    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 4), Some(reached));
+    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 6), None);
+    assert_eq!(core.peers.get(MonoMicros(0) + reports::TTL * 2, NodeId(2), 4), None);
+    core.peer_down(NodeId(2));
+    assert_eq!(core.peers.get(MonoMicros(0), NodeId(2), 4), None);
+    core.raising = Some(vec![(0, GcWatermark { hidden: clock(1), ..GcWatermark::default() })]);
+    core.raised(MonoMicros(0), clock(0), false);
+    assert_eq!(core.slot_states[0].watermark, GcWatermark::default());
+    core.waiting.insert(3, Pass::new(clock(1)));
+    core.removal = Removal::Running { slots: vec![(3, Pass::new(clock(1)))] };
+    core.purged(MonoMicros(0), Duration::ZERO, None);
+    assert!(core.waiting.contains_key(&3));
+}
+
+#[test]
+fn a_pass_is_repeated_until_it_skips_no_busy_key() {
+    let none = |_| GcWatermark::default();
+    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), none, MonoMicros(0), clock(0));
+    let reached = |at| GcWatermark { hidden: clock(at), counted: clock(at), purged: clock(at) };
+    let raise = |core: &mut TombstoneGc, at| {
+        core.raising = Some(vec![(3, reached(at))]);
+        core.raised(MonoMicros(0), clock(0), true);
+    };
+    let at = MonoMicros(10_000_000);
+    let step = |core: &mut TombstoneGc, busy, next| {
+        let mut effects = Vec::new();
+        core.removal = Removal::Idle { until: at };
+        core.remove(at, &mut effects);
+        core.purged(at, Duration::ZERO, Some(vec![PurgeStep { busy, next, ..PurgeStep::default() }]));
+        effects
+    };
+    let from = |from| [GcEffect::Purge { slots: vec![(3, from)], keys: 256 }];
+    raise(&mut core, 1);
+    assert_eq!(step(&mut core, 1, Some(7)), from(None));
+    assert_eq!(step(&mut core, 0, None), from(Some(7)));
+    assert_eq!(core.slot_states[3].removed, Hlc::ZERO, "a busy key was skipped");
+    assert_eq!(step(&mut core, 0, Some(7)), from(None));
+    raise(&mut core, 2);
+    assert_eq!(step(&mut core, 0, Some(7)), from(None), "a new watermark restarts the pass");
+    // The watermark advances while a step is running.
+    core.removal = Removal::Idle { until: at };
+    core.remove(at, &mut Vec::new());
+    raise(&mut core, 3);
+    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default()]));
+    assert_eq!((core.slot_states[3].removed, core.waiting.len()), (Hlc::ZERO, 1));
+    assert_eq!(step(&mut core, 0, None), from(None));
+    assert_eq!((core.slot_states[3].removed, core.waiting.len()), (clock(3), 0));
+}
+
+#[test]
+fn a_step_covers_many_slots_and_the_next_resumes_where_it_stopped() {
+    let none = |_| GcWatermark::default();
+    let mut core = TombstoneGc::new(NodeId(1), GRACE, ring(1, 1), none, MonoMicros(0), clock(0));
+    let reached = GcWatermark { hidden: clock(1), counted: clock(1), purged: clock(1) };
+    core.raising = Some((0..300).map(|slot| (slot, reached)).collect());
+    core.raised(MonoMicros(0), clock(0), true);
+    let at = MonoMicros(10_000_000);
+    let start = |core: &mut TombstoneGc| {
+        let mut effects = Vec::new();
+        core.removal = Removal::Idle { until: at };
+        core.remove(at, &mut effects);
+        let Some(GcEffect::Purge { slots, .. }) = effects.pop() else { panic!("no purge step was started") };
+        slots
+    };
+    let slots = start(&mut core);
+    assert_eq!((slots.len(), slots[0], slots[255]), (256, (0, None), (255, None)));
+    // The step reaches three slots and finishes two.
+    let half = PurgeStep { next: Some(7), scanned: 256, ..PurgeStep::default() };
+    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(), PurgeStep::default(), half]));
+    assert_eq!(
+        (core.waiting.len(), core.slot_states[1].removed, core.slot_states[2].removed),
+        (298, clock(1), Hlc::ZERO)
+    );
+    let slots = start(&mut core);
+    assert_eq!((slots[0], slots[1]), ((2, Some(7)), (3, None)));
+    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); slots.len()]));
+    // Only the remaining slots are in this step.
+    assert_eq!(start(&mut core).len(), 300 - 258);
+    core.purged(at, Duration::ZERO, Some(vec![PurgeStep::default(); 42]));
+    assert!(core.waiting.is_empty() && core.slot_states[..300].iter().all(|own| own.removed == clock(1)));
+}
+
+/// A counter that restarted from zero next to an unremoved tombstone must not be mistaken for part of the
+/// dead key.
+#[test]
+fn the_hidden_watermark_waits_until_earlier_dead_rows_are_removed() {
+    let mut world = World::new(3, 3);
+    world.put(&[1, 2, 3], b"k", 0, None);
+    world.run(2 * GRACE_MS, &[]);
+    let slot = KeyRef::new(0, b"k").slot();
+    let own = |world: &World| world.replicas[&NodeId(2)].core.slot_states[usize::from(slot)];
+    while own(&world).removed < own(&world).watermark.counted || own(&world).removed == Hlc::ZERO {
+        world.run(1_000, &[]);
+    }
+    // Simulate a busy key that every pass has skipped.
+    world.replicas.get_mut(&NodeId(2)).unwrap().core.slot_states[usize::from(slot)].removed = Hlc::ZERO;
+    world.run(3 * GRACE_MS, &[]);
+    let (blocked, other) = (world.watermark(2, b"k"), world.watermark(1, b"k"));
+    assert!(blocked.hidden == blocked.counted && blocked.hidden < other.hidden, "{blocked:?} {other:?}");
+}
+
+#[test]
+fn multipart_reports_round_trip_and_need_all_parts() {
+    let report = |slot: Slot| RangeReport {
+        first: slot * 2,
+        last: slot * 2 + 1,
+        progress: SlotReport { verified: Hlc(u64::from(slot)), ..SlotReport::default() },
+    };
+    let reports: Vec<RangeReport> = (0..2_500).map(report).collect();
+    let messages: Vec<GcMessage> = GcMessage::split(7, &reports).collect();
+    assert_eq!(messages.len(), 3);
+    let ring = ring(2, 2);
+    let mut core =
+        TombstoneGc::new(NodeId(1), GRACE, ring, |_| GcWatermark::default(), MonoMicros(0), clock(0));
+    // A report with a missing part is ignored.
+    for message in [&messages[0], &messages[2]] {
+        core.receive(MonoMicros(1), NodeId(2), &message.encode()).unwrap();
+    }
+    assert_eq!(core.peers.get(MonoMicros(1), NodeId(2), 0), None);
+    for message in &messages {
+        let bytes = message.encode();
+        assert_eq!(GcMessage::decode(&bytes), Ok(message.clone()));
+        assert!(bytes.len() < 32 << 10);
+        core.receive(MonoMicros(1), NodeId(2), &bytes).unwrap();
+        for cut in [0, 5, 11, bytes.len() - 1] {
+            assert!(GcMessage::decode(&bytes[..cut]).is_err());
+        }
+    }
+    assert_eq!(
+        core.peers.get(MonoMicros(1), NodeId(2), 4_999).map(|reported| reported.verified),
+        Some(Hlc(2_499))
+    );
+    let overlapping = GcMessage { reports: vec![report(1), report(1)], ..messages[0].clone() };
+    assert!(GcMessage::decode(&overlapping.encode()).is_err());
+}
+
+#[test]
+fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
+    let ring = ring(5, 3);
+    let name = |number: usize| format!("k{number}").into_bytes();
+    let is_foreign = |key: &[u8]| !ring.is_replica(NodeId(1), KeyRef::new(0, key).slot());
+    let foreign: Vec<Vec<u8>> = (0..).map(name).filter(|key| is_foreign(key)).take(4).collect();
+    let own = (0..).map(name).find(|key| !is_foreign(key)).unwrap();
+    let store = Store::in_memory();
+    let put = |key: &[u8], at_ms: u64, actor: Option<u64>, target: Option<u64>| {
+        let mut batch = store.batch();
+        let cell = actor.map_or(Cell::Register, |actor| Cell::Counter { actor });
+        let body = actor.map_or(Body::Value(b"v"), |_| Body::Counter { base: Version::ZERO, sum: 1 });
+        let version = Version { hlc: clock(at_ms), node: 2 };
+        let key = KeyRef::new(0, key);
+        batch.push(&Row { key, cell, version, expiry: None, body });
+        if let Some(target) = target {
+            store.hint(&mut batch, target, key, version);
+        }
+        store.commit(&mut batch).unwrap();
+    };
+    put(&own, 1, None, None);
+    put(&foreign[0], 2, None, None);
+    let holder = &RowHolder { node: NodeId(1), actor: Actor::new(9) };
+    let floor_at = |at_ms: u64, before_ms: u64| {
+        compute_floor(&store, &ring, holder, clock(at_ms), clock(before_ms)).unwrap()
+    };
+    assert_eq!(floor_at(10, 2), clock(2), "the row is too recent to delete");
+    assert_eq!(floor_at(10, 3), clock(10));
+    let read = |key: &[u8]| store.read(KeyRef::new(0, key)).unwrap();
+    assert!(read(&foreign[0]).is_absent() && read(&own) != Record::ABSENT);
+    put(&foreign[1], 4, Some(9), None);
+    put(&foreign[2], 5, Some(8), None);
+    assert_eq!(floor_at(10, 8), clock(4), "the current actor still needs its cell");
+    assert!(read(&foreign[2]).is_absent());
+    assert_ne!(holder.actor.current(), 9, "so it rotates its actor");
+    assert_eq!(floor_at(10, 8), clock(10), "and the next pass deletes the record");
+    assert!(read(&foreign[1]).is_absent());
+    put(&foreign[3], 3, None, Some(4));
+    assert_eq!(floor_at(10, 8), clock(3));
+    assert!(!read(&foreign[3]).is_absent(), "a hint refers to the row");
+    store.mark_slots(&[(KeyRef::new(0, &foreign[3]).slot(), clock(3))]).unwrap();
+    assert_eq!(floor_at(10, 8), Hlc::ZERO, "the age of marked data is unknown");
+}

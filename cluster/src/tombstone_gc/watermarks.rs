@@ -1,0 +1,202 @@
+//! Advances the GC watermarks of each slot to the minimum progress that its replicas have reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use gyre_storage::{GcWatermark, Hlc, SLOTS, Slot};
+
+use super::api::GcEffect;
+use super::message::SlotReport;
+use super::reports::TTL;
+use super::{Round, SlotState, TombstoneGc, millis};
+use crate::node::NodeId;
+use crate::repair::VerifiedTimes;
+use crate::ring::Ring;
+use crate::time::{MonoMicros, Now};
+
+/// Number of increments in which a watermark advances per grace period.
+const INCREMENTS_PER_GRACE: u64 = 3;
+/// Number of groups of adjacent slots whose increments are staggered.
+const GROUPS: u64 = 64;
+/// Watermarks are checked this many times per grace period, within the bounds below.
+const CHECKS_PER_GRACE: u32 = 100;
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// An anti-entropy session is assumed to cover the rows stored this long before it started. This exceeds the
+/// time from an increment's read to its commit.
+const SETTLE: Duration = Duration::from_secs(20);
+/// Watermarks trail the verified times and the retention floors by the grace period divided by this. A row
+/// can be in flight that long, because its coordinator or a replica was frozen, and still arrive in time for
+/// anti-entropy.
+const MARGIN_DIVISOR: u64 = 6;
+/// Slots checked per step.
+const SLOTS_PER_STEP: Slot = 1_024;
+/// Delay between the steps of a round.
+const STEP_DELAY: Duration = Duration::from_millis(20);
+
+impl TombstoneGc {
+    /// The minimum retention floor of all unexpired members; [`Hlc::ZERO`] if any is unknown.
+    pub(super) fn min_retention_floor(&mut self, now: Now, retention_floors: &BTreeMap<NodeId, Hlc>) -> Hlc {
+        let cutoff = Hlc::from_millis(now.wall.0.saturating_sub(millis(self.grace)));
+        let floor_of = |member: &NodeId| retention_floors.get(member).copied().unwrap_or_default();
+        let members = self.ring.members().iter().filter(|member| !self.expired_members.contains(member));
+        let is_due = self.are_reports_due(now.mono);
+        self.status.holding_old_data =
+            members.clone().copied().filter(|member| is_due && floor_of(member) < cutoff).collect();
+        members.map(floor_of).min().unwrap_or_default()
+    }
+
+    /// Checks the next batch of slots in the current round, and raises the watermarks that can advance.
+    pub(super) fn check_slots(
+        &mut self,
+        now: Now,
+        verified: &VerifiedTimes,
+        retention_floor: Hlc,
+        effects: &mut Vec<GcEffect>,
+    ) {
+        let first = self.round.next;
+        let end = first.saturating_add(SLOTS_PER_STEP).min(SLOTS);
+        let mut raised = Vec::new();
+        for slot in first..end {
+            if !self.ring.is_replica(self.node, slot) {
+                continue;
+            }
+            self.settle(now.mono, slot, self.verified_time(verified, slot));
+            let Some(own) = self.slot_states.get(usize::from(slot)).copied() else { continue };
+            self.round.oldest =
+                Some(self.round.oldest.unwrap_or(own.watermark.hidden).min(own.watermark.hidden));
+            let (minimum, peer_hidden_max) = self.aggregate_reports(now.mono, slot, own);
+            let watermark = match minimum {
+                Some(minimum) => self.next_watermarks(now, slot, own.watermark, minimum, retention_floor),
+                None => own.watermark,
+            };
+            // A `hidden` watermark on another replica is already agreed. Adopting it early keeps the Merkle
+            // trees from diverging.
+            let may_hide = own.removed >= own.watermark.counted;
+            let hidden_watermark =
+                if may_hide { watermark.hidden.max(peer_hidden_max) } else { own.watermark.hidden };
+            let watermark = GcWatermark { hidden: hidden_watermark, ..watermark };
+            if watermark != own.watermark {
+                raised.push((slot, watermark));
+            }
+        }
+        self.round.next = if end < SLOTS { end } else { 0 };
+        self.check_at = now.mono + if end < SLOTS { STEP_DELAY } else { self.check_interval() };
+        if end >= SLOTS {
+            let Round { unresponsive: silent, oldest, .. } = std::mem::take(&mut self.round);
+            self.status.unresponsive =
+                silent.into_iter().filter(|_| self.are_reports_due(now.mono)).collect();
+            self.status.oldest_watermark = oldest.unwrap_or_default();
+        }
+        if !raised.is_empty() {
+            self.raising = Some(raised.clone());
+            effects.push(GcEffect::RaiseWatermarks(raised));
+        }
+    }
+
+    /// Whether a node that has not reported counts as blocking GC: all nodes have had time to report and, if
+    /// no watermark has advanced yet, tombstones older than the grace period can exist.
+    fn are_reports_due(&self, now: MonoMicros) -> bool {
+        let has_watermark = self.slot_states.iter().any(|own| own.watermark.hidden > Hlc::ZERO);
+        now.since(self.started_at) >= if has_watermark { TTL.min(self.grace) } else { self.grace }
+    }
+
+    /// Interval between rounds of watermark checks.
+    fn check_interval(&self) -> Duration {
+        (self.grace / CHECKS_PER_GRACE).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX)
+    }
+
+    /// The time up to which this node has verified `slot` against all other replicas.
+    fn verified_time(&self, verified: &VerifiedTimes, slot: Slot) -> Hlc {
+        let replicas = other_replicas(&self.ring, &self.expired_members, self.node, slot);
+        replicas.map(|&peer| verified.get(slot, peer)).min().unwrap_or(Hlc(u64::MAX))
+    }
+
+    /// Records the slot's verified time. The slot is *settled* if that anti-entropy session started long
+    /// enough after all replicas hid the keys that are dead at the watermark.
+    fn settle(&mut self, now: MonoMicros, slot: Slot, verified: Hlc) {
+        let Some(own) = self.slot_states.get_mut(usize::from(slot)) else { return };
+        own.verified = verified;
+        if own.settled < own.watermark.counted
+            && verified.millis() >= own.counted_at.millis() + millis(SETTLE)
+        {
+            own.settled = own.watermark.counted;
+            self.report_at = self.report_at.min(now);
+        }
+    }
+
+    /// Returns the minimum progress of all replicas of `slot` (`None` if any lacks a recent report), and the
+    /// highest `hidden` watermark of another replica, which that replica derived from reports by all.
+    fn aggregate_reports(
+        &mut self,
+        now: MonoMicros,
+        slot: Slot,
+        own: SlotState,
+    ) -> (Option<SlotReport>, Hlc) {
+        let (mut minimum, mut peer_hidden_max) = (Some(own.report()), Hlc::ZERO);
+        for &replica in other_replicas(&self.ring, &self.expired_members, self.node, slot) {
+            let reported = self.peers.get(now, replica, slot);
+            match reported {
+                Some(reported) => peer_hidden_max = peer_hidden_max.max(reported.hidden),
+                None => drop(self.round.unresponsive.insert(replica)),
+            }
+            minimum = minimum.zip(reported).map(|(minimum, reported)| minimum.field_min(reported));
+        }
+        (minimum, peer_hidden_max)
+    }
+
+    /// The watermarks of `slot` that the replicas' minimum progress `minimum` permits.
+    fn next_watermarks(
+        &self,
+        now: Now,
+        slot: Slot,
+        own: GcWatermark,
+        minimum: SlotReport,
+        retention_floor: Hlc,
+    ) -> GcWatermark {
+        let grace_ms = millis(self.grace);
+        let age_limit = now.wall.0.saturating_sub(grace_ms);
+        let verified_limit =
+            minimum.verified.min(retention_floor).millis().saturating_sub(grace_ms / MARGIN_DIVISOR);
+        GcWatermark {
+            hidden: self.round_to_grid(slot, age_limit.min(verified_limit)).max(own.hidden),
+            counted: minimum.hidden.max(own.counted),
+            purged: minimum.settled.max(own.purged),
+        }
+    }
+
+    /// Rounds `limit_ms` down to the watermark grid of `slot`, so that all replicas choose the same values.
+    fn round_to_grid(&self, slot: Slot, limit_ms: u64) -> Hlc {
+        let width = (millis(self.grace) / INCREMENTS_PER_GRACE).max(1);
+        let group = u64::from(slot) * GROUPS / u64::from(SLOTS);
+        let offset = width * group / GROUPS;
+        if limit_ms < offset {
+            return Hlc::ZERO;
+        }
+        Hlc::from_millis((limit_ms - offset) / width * width + offset)
+    }
+}
+
+/// The unexpired replicas of `slot` other than `node`.
+fn other_replicas<'a>(
+    ring: &'a Ring,
+    expired_members: &'a BTreeSet<NodeId>,
+    node: NodeId,
+    slot: Slot,
+) -> impl Iterator<Item = &'a NodeId> {
+    ring.replicas(slot).iter().filter(move |replica| **replica != node && !expired_members.contains(replica))
+}
+
+/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in `expired_members`, since
+/// its disk was last empty.
+pub fn is_fully_repaired(
+    verified: &VerifiedTimes,
+    ring: &Ring,
+    expired_members: &BTreeSet<NodeId>,
+    node: NodeId,
+) -> bool {
+    let is_repaired = |slot| {
+        other_replicas(ring, expired_members, node, slot).all(|&peer| verified.get(slot, peer) > Hlc::ZERO)
+    };
+    (0..SLOTS).filter(|&slot| ring.is_replica(node, slot)).all(is_repaired)
+}

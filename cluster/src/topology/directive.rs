@@ -1,0 +1,229 @@
+//! Operator directives: the desired state of the ring.
+//!
+//! The directives for each member and for the replication factor are last-write-wins registers. Without a
+//! directive, an owner keeps its share, and a member that owns nothing is to receive its configured share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_storage::{Hlc, Version};
+
+use super::member::LABEL_BYTES_MAX;
+use super::plan::ERA_SHIFT;
+use super::{Layout, MEMBERS_MAX, Member, MemberState, OwnerShare, Plan, REPLICATION_FACTOR_MAX, Topology};
+use crate::node::NodeId;
+use crate::ring::VNODES_MAX;
+use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
+
+/// The desired state of a member.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Directive {
+    /// The member should own a share of the ring.
+    Own {
+        /// Its failure domain. `None` counts as its own rack.
+        rack: Option<String>,
+        /// Its weight, 1 to [`VNODES_MAX`].
+        vnodes: u32,
+    },
+    /// The member should hand off its data and leave permanently.
+    Leave {
+        /// Whether the member is dead, so that its data must be streamed from the other replicas.
+        is_dead: bool,
+    },
+}
+
+/// All operator directives, each with the version at which it was issued.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Directives {
+    members: BTreeMap<NodeId, (Version, Directive)>,
+    /// The desired replication factor.
+    replication_factor: Option<(Version, u8)>,
+}
+
+impl Directives {
+    /// The directive for `member`, if any.
+    #[must_use]
+    pub fn get(&self, member: NodeId) -> Option<&Directive> {
+        self.members.get(&member).map(|(_, directive)| directive)
+    }
+
+    /// Merges in the newer directives of `other`. Returns whether anything changed.
+    pub(super) fn merge(&mut self, other: &Directives) -> bool {
+        let mut is_changed = other.replication_factor > self.replication_factor;
+        self.replication_factor = self.replication_factor.max(other.replication_factor);
+        for (&member, directive) in &other.members {
+            if self.members.get(&member).is_none_or(|existing| existing < directive) {
+                self.members.insert(member, directive.clone());
+                is_changed = true;
+            }
+        }
+        is_changed
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let put_version = |out: &mut Vec<u8>, at: Version| {
+            out.extend_from_slice(&at.hlc.0.to_le_bytes());
+            out.extend_from_slice(&at.node.to_le_bytes());
+        };
+        put_option(out, self.replication_factor, |out, (at, factor)| {
+            put_version(out, at);
+            out.push(factor);
+        });
+        put_count(out, self.members.len());
+        for (id, (at, directive)) in &self.members {
+            out.extend_from_slice(&id.0.to_le_bytes());
+            put_version(out, *at);
+            match directive {
+                Directive::Own { rack, vnodes } => {
+                    out.push(0);
+                    put_option(out, rack.as_deref(), put_text);
+                    out.extend_from_slice(&vnodes.to_le_bytes());
+                }
+                Directive::Leave { is_dead } => out.push(1 + u8::from(*is_dead)),
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Directives, Malformed> {
+        let at = |reader: &mut Reader<'_>| -> Result<Version, Malformed> {
+            Ok(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? })
+        };
+        let replication_factor = reader.option(|reader| Ok((at(reader)?, reader.u8()?)))?;
+        let members = reader.list(MEMBERS_MAX, |reader| {
+            let (id, at) = (NodeId(reader.u64()?), at(reader)?);
+            let directive = match reader.u8()? {
+                0 => {
+                    let rack = reader.option(|reader| reader.text(LABEL_BYTES_MAX))?;
+                    Directive::Own { rack, vnodes: reader.u32()? }
+                }
+                1 => Directive::Leave { is_dead: false },
+                2 => Directive::Leave { is_dead: true },
+                _ => return Err(Malformed),
+            };
+            Ok((id, (at, directive)))
+        })?;
+        let is_valid = members.is_sorted_by(|a, b| a.0 < b.0)
+            && replication_factor.is_none_or(|(_, factor)| (1..=REPLICATION_FACTOR_MAX).contains(&factor))
+            && members.iter().all(|(_, (_, directive))| directive.is_valid());
+        if !is_valid {
+            return Err(Malformed);
+        }
+        Ok(Directives { members: members.into_iter().collect(), replication_factor })
+    }
+}
+
+impl Directive {
+    fn is_valid(&self) -> bool {
+        !matches!(self, Directive::Own { vnodes, .. } if !(1..=VNODES_MAX).contains(vnodes))
+    }
+}
+
+impl Topology {
+    /// Issues a directive at version `at`, which must be newer than every version that this node knows.
+    /// Returns `false` if there is no such member or the directive is out of bounds.
+    pub fn set_directive(&mut self, member: NodeId, at: Version, directive: Directive) -> bool {
+        let is_valid = self.members.contains_key(&member) && directive.is_valid();
+        if is_valid {
+            self.directives.members.insert(member, (at, directive));
+        }
+        is_valid
+    }
+
+    /// Sets the desired replication factor at version `at`. Returns `false` if it is out of bounds.
+    pub fn set_replication_factor(&mut self, at: Version, factor: u8) -> bool {
+        let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&factor);
+        if is_valid {
+            self.directives.replication_factor = Some((at, factor));
+        }
+        is_valid
+    }
+
+    /// Issues directives at version `at` that keep the ring as it is, canceling all pending joins and
+    /// departures.
+    pub fn cancel_pending_changes(&mut self, at: Version) {
+        let desired = self.desired_layout();
+        let layout = self.plan.layout.clone();
+        let ids: BTreeSet<NodeId> = desired.owners.keys().chain(layout.owners.keys()).copied().collect();
+        for id in ids.into_iter().filter(|id| desired.owners.get(id) != layout.owners.get(id)) {
+            let own = |share: &OwnerShare| Directive::Own { rack: share.rack.clone(), vnodes: share.vnodes };
+            let directive = layout.owners.get(&id).map_or(Directive::Leave { is_dead: false }, own);
+            self.set_directive(id, at, directive);
+        }
+        if desired.replication_factor != layout.replication_factor {
+            self.set_replication_factor(at, layout.replication_factor);
+        }
+    }
+
+    /// Forced recovery: removes the owners `lost` at version `at`, although no majority remains to decide
+    /// that. Returns `false` if no owner would remain.
+    ///
+    /// An operator must have declared these nodes, or their disks, permanently lost. Data that only they held
+    /// is lost. An owner that has returned with an empty disk rejoins as a new one.
+    ///
+    /// Recovery starts a new *era*, whose epochs exceed all earlier ones. If it runs on two nodes
+    /// concurrently, the later one wins everywhere.
+    pub fn force_recovery(&mut self, lost: &BTreeSet<NodeId>, at: Version) -> bool {
+        let mut owners = self.plan.layout.owners.clone();
+        owners.retain(|id, _| !lost.contains(id));
+        if owners.is_empty() {
+            return false;
+        }
+        for &id in lost {
+            if !self.has_lost_disk(id) {
+                self.set_directive(id, at, Directive::Leave { is_dead: true });
+            }
+        }
+        let epoch = (self.plan.era() + 1) << ERA_SHIFT | (at.hlc.millis() & ((1 << ERA_SHIFT) - 1));
+        let layout = Layout { owners, ..self.plan.layout.clone() };
+        self.plan = Plan { epoch, routed_since: epoch, layout, change: None };
+        true
+    }
+
+    /// Whether the owner `id` has returned with an empty disk that the plan does not record yet.
+    #[must_use]
+    pub fn has_lost_disk(&self, id: NodeId) -> bool {
+        let (share, member) = (self.plan.layout.owners.get(&id), self.members.get(&id));
+        share.zip(member).is_some_and(|(share, member)| share.disk_id != member.disk_id)
+    }
+
+    /// The desired layout, derived from the members and the directives. In it, joining nodes have their own
+    /// tokens.
+    #[must_use]
+    pub fn desired_layout(&self) -> Layout {
+        let layout = &self.plan.layout;
+        let share = |member: &Member| -> Option<OwnerShare> {
+            let current = layout.owners.get(&member.id);
+            let (rack, vnodes) = match (self.directives.get(member.id), current) {
+                (Some(Directive::Leave { .. }), _) => return None,
+                (Some(Directive::Own { rack, vnodes }), _) => (rack.clone(), *vnodes),
+                (None, Some(share)) => (share.rack.clone(), share.vnodes),
+                (None, None) => (member.rack.clone(), member.vnodes),
+            };
+            let token_source = current.map_or(member.id, |share| share.token_source);
+            (vnodes > 0).then_some(OwnerShare { disk_id: member.disk_id, rack, vnodes, token_source })
+        };
+        let owners = self.members.values().filter_map(|member| Some((member.id, share(member)?))).collect();
+        let requested_factor = self.directives.replication_factor.map(|(_, factor)| factor);
+        Layout { replication_factor: requested_factor.unwrap_or(layout.replication_factor), owners }
+    }
+
+    /// The lifecycle state of `member`, or `None` if it is not a member.
+    #[must_use]
+    pub fn state(&self, member: NodeId) -> Option<MemberState> {
+        self.members.get(&member)?;
+        let is_owner = self.plan.layout.owners.contains_key(&member);
+        // A future owner may already be an owner, through a decision that this node has not received yet.
+        let is_future_owner =
+            self.plan.change.as_ref().is_some_and(|change| change.layout.owners.contains_key(&member));
+        Some(match self.directives.get(member) {
+            Some(Directive::Leave { .. }) if is_owner || is_future_owner => MemberState::Leaving,
+            Some(Directive::Leave { .. }) => MemberState::Left,
+            _ if is_owner => MemberState::Active,
+            _ => MemberState::Joining,
+        })
+    }
+
+    /// The members that have not left.
+    pub fn current_members(&self) -> impl Iterator<Item = &Member> {
+        self.members.values().filter(|member| self.state(member.id) != Some(MemberState::Left))
+    }
+}

@@ -1,0 +1,94 @@
+//! Member expiry: invalidates the data of a member that was down for longer than tombstones are kept.
+//!
+//! Tombstone GC removes a tombstone once all replicas have it and it is older than the grace period. A member
+//! that stays down longer would block GC indefinitely, so the others continue without it, and the member
+//! *expires*. It may have missed a tombstone that is now gone, in which case its data would resurrect the
+//! deleted key. Expiry is recorded in the topology, because a node that runs GC without a member must be sure
+//! that all other nodes reject that member's data.
+
+use std::collections::BTreeSet;
+
+use super::Topology;
+use crate::node::NodeId;
+use crate::wire::{Malformed, Reader};
+
+/// The expiry of a member. Expiries of one member are ordered by `incarnation`, then by `returned`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberExpiry {
+    /// The member's incarnation when it expired. Never zero.
+    pub incarnation: u64,
+    /// The incarnation with which it returned empty, greater than `incarnation`. Zero until it returns.
+    pub returned: u64,
+}
+
+impl MemberExpiry {
+    /// Whether the data that the member holds under `incarnation` is expired.
+    ///
+    /// Until the member returns empty this holds for every incarnation, because a restart raises the
+    /// incarnation without wiping the disk.
+    #[must_use]
+    pub const fn covers(self, incarnation: u64) -> bool {
+        self.returned == 0 || incarnation < self.returned
+    }
+
+    pub(super) fn is_valid(self) -> bool {
+        self.incarnation > 0 && (self.returned == 0 || self.returned > self.incarnation)
+    }
+
+    pub(super) fn encode(self, id: NodeId, out: &mut Vec<u8>) {
+        for number in [id.0, self.incarnation, self.returned] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<(NodeId, MemberExpiry), Malformed> {
+        let id = NodeId(reader.u64()?);
+        Ok((id, MemberExpiry { incarnation: reader.u64()?, returned: reader.u64()? }))
+    }
+}
+
+impl Topology {
+    /// Expires `member`, whose latest known incarnation is `incarnation`. Returns whether anything changed.
+    ///
+    /// Does nothing if the member is not an owner, or has returned with a higher incarnation.
+    pub fn expire_member(&mut self, member: NodeId, incarnation: u64) -> bool {
+        let is_known = self.members.get(&member).is_some_and(|existing| existing.incarnation == incarnation);
+        let is_owner = is_known && incarnation > 0 && self.plan.layout.owners.contains_key(&member);
+        is_owner
+            && !self.is_expired(member, incarnation)
+            && self.merge_expiry(member, MemberExpiry { incarnation, returned: 0 })
+    }
+
+    /// Records that the expired `member` has returned with an empty store as `incarnation`. Returns whether
+    /// anything changed.
+    pub fn rejoin_empty(&mut self, member: NodeId, incarnation: u64) -> bool {
+        let Some(expiry) = self.expiries.get(&member).filter(|expiry| expiry.covers(incarnation)) else {
+            return false;
+        };
+        let returned = MemberExpiry { returned: incarnation, ..*expiry };
+        if let Some(existing) = self.members.get_mut(&member).filter(|_| returned.is_valid()) {
+            existing.disk_id = existing.disk_id.max(incarnation);
+        }
+        returned.is_valid() && self.merge_expiry(member, returned)
+    }
+
+    /// Whether the data that `member` holds under `incarnation` is expired, so that all nodes must reject it.
+    #[must_use]
+    pub fn is_expired(&self, member: NodeId, incarnation: u64) -> bool {
+        self.expiries.get(&member).is_some_and(|expiry| expiry.covers(incarnation))
+    }
+
+    /// The expired members that have not returned.
+    #[must_use]
+    pub fn expired_members(&self) -> BTreeSet<NodeId> {
+        self.expiries.iter().filter(|(_, expiry)| expiry.returned == 0).map(|(&id, _)| id).collect()
+    }
+
+    /// Keeps the greater of `expiry` and the member's recorded expiry. Returns whether the record changed.
+    pub(super) fn merge_expiry(&mut self, member: NodeId, expiry: MemberExpiry) -> bool {
+        let existing = self.expiries.entry(member).or_default();
+        let is_later = expiry > *existing;
+        *existing = expiry.max(*existing);
+        is_later
+    }
+}

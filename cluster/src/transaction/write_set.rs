@@ -1,0 +1,266 @@
+//! The read set and write set of a running transaction.
+
+use std::ops::Range;
+
+use gyre_storage::{Cell, KeyRef, KeysPage, LiveKey, Projection, Record, SlotSet, UnixMillis, Version};
+use hashbrown::HashTable;
+
+use super::Part;
+use crate::key::KeyBuf;
+use crate::rmw::{self, Rmw, RmwError, RmwReply, limits};
+use crate::topology::Databases;
+
+/// The keys that a transaction has accessed, with its own writes applied.
+#[derive(Debug, Default)]
+pub struct WriteSet {
+    keys: HashTable<Entry>,
+    written_bytes: usize,
+    /// The sum of [`gyre_storage::repeated_name_bytes`] over all writes, since they are committed together.
+    repeated_name_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry {
+    key: KeyBuf,
+    /// The record as read.
+    original: Record,
+    /// The record with the transaction's own rows applied.
+    current: Record,
+    rows: Record,
+}
+
+/// The context in which a transaction applies a read-modify-write.
+pub struct WriteSetEnv<'a> {
+    /// The current time, which is frozen while the transaction runs.
+    pub now: UnixMillis,
+    /// The actor of this node's counters, and the writer ID for its list elements. See
+    /// [`CoordinatorConfig`](crate::coordinator::CoordinatorConfig).
+    pub actor: u64,
+    pub writer_id: u64,
+    /// Assigns a version of this node that is later than the given one.
+    pub stamp: &'a dyn Fn(Version) -> Version,
+}
+
+impl Entry {
+    fn has_key(&self, key: KeyRef<'_>) -> bool {
+        self.key.key() == key.with_projection(Projection::Whole)
+    }
+
+    fn hash(&self) -> u64 {
+        self.key.key().hash64()
+    }
+}
+
+impl WriteSet {
+    /// The transaction's view of `key`; `None` if the key must be read first.
+    pub fn get(&self, key: KeyRef<'_>) -> Option<&Record> {
+        self.keys.find(key.hash64(), |entry| entry.has_key(key)).map(|entry| &entry.current)
+    }
+
+    /// Adds `record` to the read set, unless `key` is already in it.
+    pub fn read(&mut self, key: KeyRef<'_>, record: Record) {
+        if self.get(key).is_none() {
+            let (original, rows) = (record.clone(), Record::ABSENT);
+            let entry = Entry {
+                key: KeyBuf::of(key.with_projection(Projection::Whole)),
+                original,
+                current: record,
+                rows,
+            };
+            self.keys.insert_unique(key.hash64(), entry, Entry::hash);
+        }
+    }
+
+    /// Applies `rmw`, which must have no causal context, to `key`, which must have been read.
+    ///
+    /// # Errors
+    /// The key's record does not permit the operation. The write set is then unchanged.
+    pub fn apply_rmw(
+        &mut self,
+        key: KeyRef<'_>,
+        rmw: &Rmw<'_>,
+        env: &WriteSetEnv<'_>,
+    ) -> Result<RmwReply, RmwError> {
+        let entry = self.keys.find_mut(key.hash64(), |entry| entry.has_key(key));
+        let entry = entry.ok_or(RmwError::BadContext)?;
+        let actor = match rmw {
+            Rmw::Collection { .. } => env.writer_id,
+            // Use a different cell than INCR, which builds on the local record. An in-doubt transaction may
+            // be stored only on other replicas, and the writer ID then changes.
+            Rmw::Add { .. } => env.writer_id.wrapping_add(1),
+            _ => env.actor,
+        };
+        let effect = rmw::apply(rmw, &entry.current.clone().detached(), env.now, actor)?;
+        if let Some(row) = effect.row {
+            let repeated_name_bytes = self.repeated_name_bytes + limits::check_row(key, &row)?;
+            limits::check_repeated(repeated_name_bytes)?;
+            self.repeated_name_bytes = repeated_name_bytes;
+            self.written_bytes -= entry.rows.bytes();
+            let version = (env.stamp)(entry.current.newest_version());
+            let row = row.row(key, version);
+            if row.cell == Cell::Register {
+                // A register row supersedes all earlier rows, so they need not be stored.
+                entry.rows = Record::from_row(&row);
+                entry.current = entry.rows.clone();
+            } else {
+                entry.current.add(&row);
+                entry.rows.add(&row);
+            }
+            self.written_bytes += entry.rows.bytes();
+        }
+        Ok(effect.reply)
+    }
+
+    /// The size of the write set, in bytes.
+    pub fn written_bytes(&self) -> usize {
+        self.written_bytes
+    }
+
+    /// Drops the keys of `databases`, which have been flushed.
+    pub fn flush(&mut self, databases: Databases) {
+        self.keys.retain(|entry| !databases.iter().any(|one| one == entry.key.key().db));
+    }
+
+    /// The written keys, each with its record before and after the transaction's writes.
+    pub fn written(&self) -> impl Iterator<Item = (&KeyBuf, &Record, &Record)> {
+        let written = self.keys.iter().filter(|entry| !entry.rows.is_absent());
+        written.map(|entry| (&entry.key, &entry.original, &entry.current))
+    }
+
+    /// Converts the read and write sets into the parts to commit.
+    pub fn into_parts(self) -> Vec<Part> {
+        let part = |entry: Entry| Part::new(entry.key, entry.original.digest(), entry.rows);
+        self.keys.into_iter().map(part).collect()
+    }
+
+    /// Overlays the transaction's writes on a scan `page` of database `db` that covers this `range` of
+    /// position prefixes.
+    pub fn overlay_page(&self, db: u8, range: Range<u64>, page: &mut KeysPage, now: UnixMillis) {
+        let position = |name: &[u8]| u64::from(KeyRef::new(db, name).prefix());
+        for (key, _, current) in self.written().filter(|(key, ..)| key.key().db == db) {
+            let (name, at) = (key.key().key, u64::from(key.key().prefix()));
+            if at < range.start || at >= page.next.unwrap_or(range.end) {
+                continue;
+            }
+            page.keys.retain(|key| key.name != name);
+            if current.is_live(now) {
+                let (digest, expiry, kind) = (current.digest(), current.expiry(now), current.kind(now));
+                page.keys.push(LiveKey { name: name.to_vec(), digest, expiry, kind });
+            }
+        }
+        page.keys.sort_by_cached_key(|key| position(&key.name));
+    }
+
+    /// The net change that the transaction's writes make to the number of keys of database `db` in `slots`.
+    pub fn key_count_delta(&self, db: u8, slots: &SlotSet, now: UnixMillis) -> i64 {
+        let is_counted = |key: KeyRef<'_>| key.db == db && slots.contains(key.slot());
+        let written = self.written().filter(|(key, ..)| is_counted(key.key()));
+        written
+            .map(|(_, original, current)| i64::from(current.is_live(now)) - i64::from(original.is_live(now)))
+            .sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use gyre_storage::{ElementKind, Hlc, ValueView};
+
+    use super::*;
+    use crate::rmw::{ExpiryChange, SetCondition, put_command};
+
+    const NOW: UnixMillis = UnixMillis(1_000);
+
+    fn run(write_set: &mut WriteSet, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, RmwError> {
+        let last = Cell::new(100);
+        let stamp = |after: Version| {
+            last.set(last.get().max(after.hlc.0) + 1);
+            Version { hlc: Hlc(last.get()), node: 1 }
+        };
+        write_set.apply_rmw(
+            KeyRef::new(0, key),
+            rmw,
+            &WriteSetEnv { now: NOW, actor: 7, writer_id: 8, stamp: &stamp },
+        )
+    }
+
+    fn set(value: &[u8]) -> Rmw<'_> {
+        let (condition, expiry) = (SetCondition::Always, ExpiryChange::Clear);
+        Rmw::Set { value, form: None, condition, expiry, get: false }
+    }
+
+    fn record_of(value: &[u8]) -> Record {
+        Record::from_register(Version { hlc: Hlc(5), node: 2 }, None, Some(value))
+    }
+
+    #[test]
+    fn a_transaction_reads_its_own_writes_and_commits_all_of_them() {
+        let mut write_set = WriteSet::default();
+        let key_ref = |key: &'static [u8]| KeyRef::new(0, key);
+        assert!(write_set.get(key_ref(b"n")).is_none());
+        for (key, record) in
+            [(&b"n"[..], record_of(b"5")), (b"s", Record::ABSENT), (b"only-read", record_of(b"x"))]
+        {
+            write_set.read(key_ref(key), record);
+        }
+        assert_eq!(run(&mut write_set, b"n", &Rmw::Add { delta: 2 }), Ok(RmwReply::Integer(7)));
+        let actors = write_set.get(key_ref(b"n")).unwrap().counters().map(|cell| cell.actor);
+        assert!(actors.eq([9]), "a transaction does not write the cell of a plain INCR");
+        assert_eq!(run(&mut write_set, b"n", &set(b"1")), Ok(RmwReply::Done));
+        assert_eq!(run(&mut write_set, b"n", &Rmw::Add { delta: 2 }), Ok(RmwReply::Integer(3)));
+        for member in [&b"a"[..], b"b"] {
+            let mut add = Vec::new();
+            put_command(&mut add, b"sadd", [member].into_iter());
+            run(&mut write_set, b"s", &Rmw::Collection { commands: &add }).unwrap();
+        }
+        assert_eq!(run(&mut write_set, b"s", &Rmw::Add { delta: 1 }), Err(RmwError::WrongType));
+        assert_eq!(write_set.get(key_ref(b"n")).unwrap().view(NOW), Some(ValueView::Integer(3)));
+        let mut parts = write_set.into_parts();
+        parts.sort_by(|part, other| part.key().key.cmp(other.key().key));
+        let stored = [record_of(b"5"), record_of(b"x"), Record::ABSENT];
+        let after: Vec<Record> =
+            parts.iter().zip(&stored).map(|(part, stored)| stored.merge(&part.rows)).collect();
+        assert_eq!(after[0].view(NOW), Some(ValueView::Integer(3)));
+        assert_eq!(after[2].elements().unwrap().len(ElementKind::Set), 2);
+        assert!(after[1] == stored[1] && parts[1].rows.is_absent());
+        assert!(parts.iter().zip(&stored).all(|(part, stored)| part.read_digest == stored.digest()));
+    }
+
+    #[test]
+    fn rows_overwritten_within_a_transaction_are_not_stored() {
+        let (mut write_set, key) = (WriteSet::default(), KeyRef::new(0, b"n"));
+        write_set.read(key, record_of(b"5"));
+        run(&mut write_set, b"n", &Rmw::Add { delta: 2 }).unwrap();
+        run(&mut write_set, b"n", &set(b"1")).unwrap();
+        let cells: Vec<_> = write_set.into_parts()[0].rows.rows(key).map(|row| row.cell).collect();
+        assert_eq!(cells, [gyre_storage::Cell::Register]);
+    }
+
+    #[test]
+    fn key_counts_and_scans_include_the_writes_of_the_transaction() {
+        let mut write_set = WriteSet::default();
+        for (key, record) in
+            [(&b"gone"[..], record_of(b"1")), (b"new", Record::ABSENT), (b"same", record_of(b"1"))]
+        {
+            write_set.read(KeyRef::new(0, key), record);
+        }
+        run(&mut write_set, b"gone", &Rmw::Delete).unwrap();
+        run(&mut write_set, b"new", &set(b"1")).unwrap();
+        run(&mut write_set, b"same", &set(b"2")).unwrap();
+        let all = SlotSet::all();
+        assert_eq!(
+            (write_set.key_count_delta(0, &all, NOW), write_set.key_count_delta(1, &all, NOW)),
+            (0, 0)
+        );
+        let key = |name: &[u8]| LiveKey { name: name.to_vec(), digest: 1, expiry: None, kind: None };
+        let mut page = KeysPage { keys: vec![key(b"gone"), key(b"same"), key(b"other")], next: None };
+        write_set.overlay_page(0, 0..1 << 32, &mut page, NOW);
+        let mut names: Vec<&[u8]> = page.keys.iter().map(|key| &key.name[..]).collect();
+        names.sort_unstable();
+        assert_eq!(names, [&b"new"[..], b"other", b"same"]);
+        let mut before = KeysPage { keys: vec![], next: Some(0) };
+        write_set.overlay_page(0, 0..1 << 32, &mut before, NOW);
+        assert!(before.keys.is_empty(), "the written keys belong to a later page");
+    }
+}

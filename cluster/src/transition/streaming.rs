@@ -1,0 +1,113 @@
+//! The streaming that a node must complete before a ring transition can advance.
+//!
+//! When a slot moves, each new owner must run anti-entropy with enough old owners to intersect every majority
+//! of them. It must also do so with each departing owner, which may hold writes that it alone acknowledged.
+//! Remaining owners must do the same if the majority size shrinks.
+
+use std::collections::BTreeSet;
+
+use gyre_storage::{Hlc, SLOTS, SlotSet};
+
+use super::{TransitionContext, TransitionProgress};
+use crate::level::{Consistency, Quorum};
+use crate::node::NodeId;
+use crate::ring::{OwnerMasks, Ring, bit};
+use crate::topology::{Directive, Directives, RingChange, TransitionPhase};
+
+/// Computes this node's streaming progress, and the slots that are still incomplete.
+///
+/// In the streaming phase, an anti-entropy session counts if it started after this node learned of the transition
+/// (`learned_at`). In the bridge phase, it must have started after both nodes set their fences.
+pub(super) fn streaming_progress(
+    context: &TransitionContext<'_>,
+    learned_at: Hlc,
+    fence: Option<Hlc>,
+) -> (TransitionProgress, SlotSet) {
+    let (mut progress, mut incomplete) = (TransitionProgress::default(), SlotSet::default());
+    let plan = &context.topology.plan;
+    let Some(change) = &plan.change else { return (progress, incomplete) };
+    let is_bridge = plan.phase() == Some(TransitionPhase::Bridge);
+    for slot in 0..SLOTS {
+        let (list, masks) = (context.joint_ring.replicas(slot), context.joint_ring.owner_masks(slot));
+        let Some(own_index) = list.iter().position(|&node| node == context.node) else { continue };
+        if !must_stream(own_index, masks) {
+            continue;
+        }
+        let mut sources = sources(masks, list, change, &context.topology.directives);
+        let mut synced = 0;
+        for (index, &node) in list.iter().enumerate() {
+            let since = if is_bridge { fence_of(context, node, fence) } else { Some(learned_at) };
+            let is_synced = since.is_some_and(|since| context.verified.get(slot, node) > since);
+            if is_synced || (node == context.node && since.is_some()) {
+                sources.ack(index);
+                synced += u32::from(masks.old & bit(index) != 0);
+            }
+        }
+        let needed = u32::try_from(sources.needed()).unwrap_or_default().max(1);
+        progress.units_total += needed;
+        if sources.is_met_with(0) {
+            progress.units_done += needed;
+        } else {
+            progress.units_done += synced.min(needed - 1);
+            incomplete.insert(slot);
+        }
+    }
+    (progress, incomplete)
+}
+
+/// The nodes, up or down, that must run anti-entropy for some slot.
+pub(super) fn nodes_that_stream(joint_ring: &Ring) -> BTreeSet<NodeId> {
+    nodes_where(joint_ring, must_stream)
+}
+
+/// The nodes, up or down, that must hand off some slot.
+pub(super) fn nodes_that_hand_off(joint_ring: &Ring) -> BTreeSet<NodeId> {
+    nodes_where(joint_ring, |own_index, OwnerMasks { old, new }| old & !new & bit(own_index) != 0)
+}
+
+/// The nodes for which `predicate` holds in some slot, given their replica index and the slot's owner masks.
+fn nodes_where(joint_ring: &Ring, predicate: impl Fn(usize, OwnerMasks) -> bool) -> BTreeSet<NodeId> {
+    let mut nodes = BTreeSet::new();
+    for slot in 0..SLOTS {
+        let (list, masks) = (joint_ring.replicas(slot), joint_ring.owner_masks(slot));
+        let chosen = list.iter().enumerate().filter(|&(index, _)| predicate(index, masks));
+        nodes.extend(chosen.map(|(_, &node)| node));
+    }
+    nodes
+}
+
+/// The timestamp at which `node` set its fence. `own_fence` is this node's fence timestamp.
+fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc>) -> Option<Hlc> {
+    if node == context.node {
+        return own_fence;
+    }
+    let reported = context.others.get(&node)?.progress;
+    reported.fence.filter(|_| reported.epoch == context.topology.plan.epoch)
+}
+
+/// Whether the node at replica index `own_index` must run anti-entropy for a slot with the owners `masks`.
+fn must_stream(own_index: usize, masks: OwnerMasks) -> bool {
+    let OwnerMasks { old, new } = masks;
+    let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);
+    let is_new_owner = old & bit(own_index) == 0;
+    let shrinks = majority(new) < majority(old);
+    // If the slot gains no owner, one of the remaining owners collects the data of the departing ones.
+    let collects_departing_data =
+        new & !old == 0 && old & !new != 0 && new.trailing_zeros() as usize == own_index;
+    new & bit(own_index) != 0 && (is_new_owner || shrinks || collects_departing_data)
+}
+
+/// The replicas with which a slot must have completed anti-entropy.
+fn sources(masks: OwnerMasks, list: &[NodeId], change: &RingChange, orders: &Directives) -> Quorum {
+    let OwnerMasks { old, new } = masks;
+    let owners = old.count_ones() as usize;
+    // Owners that an operator has declared dead cannot be sources, so the surviving owners have to suffice.
+    let is_dead = |node: &NodeId| matches!(orders.get(*node), Some(Directive::Leave { is_dead: true }));
+    let dead = list.iter().take(owners).filter(|node| is_dead(node)).count();
+    let needed = (owners - Consistency::Quorum.needed(owners) + 1).min((owners - dead).max(1));
+    let is_awaited = |&(index, node): &(usize, &NodeId)| {
+        old & !new & bit(index) != 0 && !change.dead_owners.contains(node)
+    };
+    let leaving = list.iter().enumerate().filter(is_awaited).fold(0, |mask, (index, _)| mask | bit(index));
+    Quorum::of(old, needed).and(Quorum::of(leaving, leaving.count_ones() as usize))
+}

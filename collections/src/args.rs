@@ -1,0 +1,148 @@
+//! Argument parsing: option names, and numbers by Redis's rules. [`extended`](crate::extended) parses
+//! extended-precision floats.
+
+use std::ops::Range;
+
+use gyre_storage::parse_integer;
+use rustc_apfloat::ieee::Double;
+use rustc_apfloat::{Float, Round};
+
+use crate::CollectionError;
+
+/// Whether `arg` equals `name`, ignoring case.
+pub(crate) fn is(arg: &[u8], name: &str) -> bool {
+    arg.eq_ignore_ascii_case(name.as_bytes())
+}
+
+/// Parses a signed 64-bit integer.
+pub(crate) fn integer(arg: &[u8]) -> Result<i64, CollectionError> {
+    parse_integer(arg).ok_or(CollectionError::NOT_AN_INTEGER)
+}
+
+/// Parses a signed 64-bit integer that can be negated without overflow.
+pub(crate) fn negatable(arg: &[u8]) -> Result<i64, CollectionError> {
+    let message =
+        "ERR value is out of range, value must between -9223372036854775807 and 9223372036854775807";
+    integer(arg)
+        .and_then(|number| if number == i64::MIN { Err(CollectionError::text(message)) } else { Ok(number) })
+}
+
+/// Parses an integer of at least `min`. Any other input fails with `message`.
+pub(crate) fn at_least(min: i64, arg: &[u8], message: &'static str) -> Result<usize, CollectionError> {
+    let number = parse_integer(arg).filter(|number| *number >= min);
+    number.and_then(|number| usize::try_from(number).ok()).ok_or(CollectionError::text(message))
+}
+
+/// Parses a non-negative element count.
+pub(crate) fn count(arg: &[u8]) -> Result<usize, CollectionError> {
+    at_least(0, arg, "ERR value is out of range, must be positive")
+}
+
+/// The absolute value of `size`, as an element count.
+pub(crate) fn magnitude(size: i64) -> usize {
+    usize::try_from(size.unsigned_abs()).unwrap_or(usize::MAX)
+}
+
+/// Resolves `index` among `length` elements. Negative indexes count from the end; `None` if that is before
+/// the first element.
+pub(crate) fn rank(index: i64, length: usize) -> Option<usize> {
+    if index < 0 { length.checked_sub(magnitude(index)) } else { Some(magnitude(index)) }
+}
+
+/// Resolves the inclusive range from `start` to `stop` among `length` elements.
+pub(crate) fn ranks(start: i64, stop: i64, length: usize) -> Range<usize> {
+    let end = rank(stop, length).map_or(0, |stop| stop.saturating_add(1).min(length));
+    rank(start, length).unwrap_or(0).min(end)..end
+}
+
+/// Parses a float. Rejects `nan` and values out of range.
+pub(crate) fn double(arg: &[u8]) -> Result<f64, CollectionError> {
+    match parse(arg) {
+        Some((number, false)) => Ok(number),
+        _ => Err(CollectionError::NOT_A_FLOAT),
+    }
+}
+
+/// Parses a range bound. Redis is lenient here: a value that overflows is infinite.
+pub(crate) fn bound(arg: &[u8]) -> Option<f64> {
+    parse_lenient(arg).map(|(number, _)| number)
+}
+
+/// Parses a weight for `SORT`.
+pub(crate) fn weight(arg: &[u8]) -> Option<f64> {
+    parse_lenient(arg)
+        .filter(|(number, is_out_of_range)| !is_out_of_range && !number.is_subnormal())
+        .map(|(number, _)| number)
+}
+
+/// Like [`parse`], but an empty string is 0, leading whitespace is skipped, and the input ends at a zero
+/// byte.
+fn parse_lenient(arg: &[u8]) -> Option<(f64, bool)> {
+    let arg = arg.split(|byte| *byte == 0).next().unwrap_or_default();
+    if arg.is_empty() {
+        return Some((0.0, false));
+    }
+    let is_space = |byte: &u8| byte.is_ascii_whitespace() || *byte == 0x0b;
+    let start = arg.iter().position(|byte| !is_space(byte))?;
+    parse(arg.get(start..)?)
+}
+
+/// Parses all of `text` like C's `strtod`, rejecting `nan`. Also returns whether the value was out of range.
+fn parse(text: &[u8]) -> Option<(f64, bool)> {
+    let text = std::str::from_utf8(text).ok()?.to_ascii_lowercase();
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);
+    let (number, digits) = match unsigned.strip_prefix("0x") {
+        Some(digits) => {
+            let (mantissa, exponent) = digits.split_once('p').unwrap_or((digits, "0"));
+            exponent.ends_with(|last: char| last.is_ascii_digit()).then_some(())?;
+            let hexadecimal = format!("0x{mantissa}p{exponent}");
+            let number = Double::from_str_r(&hexadecimal, Round::NearestTiesToEven).ok()?.value;
+            (f64::from_bits(u64::try_from(number.to_bits()).ok()?), mantissa)
+        }
+        None if unsigned.starts_with(['-', '+']) => return None,
+        None => (unsigned.parse::<f64>().ok()?, unsigned.split('e').next()?),
+    };
+    let is_out_of_range = number == 0.0 && digits.contains(|digit| !matches!(digit, '0' | '.'))
+        || number.is_infinite() && !unsigned.starts_with('i');
+    let number = if text.starts_with('-') { -number } else { number };
+    (!number.is_nan()).then_some((number, is_out_of_range))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn numbers_are_parsed_as_in_redis() {
+        for (text, number) in [
+            ("1", 1.0),
+            ("+.5", 0.5),
+            ("5.", 5.0),
+            ("-1e3", -1000.0),
+            ("0x1.8p1", 3.0),
+            ("-0XA", -10.0),
+            ("-Inf", f64::NEG_INFINITY),
+            ("infinity", f64::INFINITY),
+            ("0e9999", 0.0),
+            ("4.9e-324", 4.9e-324),
+        ] {
+            assert_eq!(double(text.as_bytes()), Ok(number), "{text}");
+        }
+        for text in
+            ["", " 1", "1 ", "nan", "-nan", "1e", "1e999", "1e-999", "0x", "0x1p", "0x1p9999", "--1", "x"]
+        {
+            assert!(double(text.as_bytes()).is_err(), "{text}");
+        }
+        assert_eq!([bound(b""), bound(b" 1"), bound(b"1e999")], [Some(0.0), Some(1.0), Some(f64::INFINITY)]);
+        assert_eq!([bound(b" "), bound(b"1 "), bound(b"nan")], [None; 3]);
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_never_panics(text: Vec<u8>, digits in "[-+ 0-9.eExpinf]{0,20}") {
+            let _ = (bound(&text), bound(digits.as_bytes()));
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Geohash arithmetic: maps coordinates to sorted set scores, and search areas to score ranges.
+
+use std::ops::Range;
+
+/// Radius of the spherical Earth model that Redis uses, in meters.
+const EARTH_RADIUS: f64 = 6_372_797.560_856;
+/// Half the length of the equator in meters, as in Redis.
+const HALF_EQUATOR: f64 = 20_037_726.37;
+const LONGITUDE_MAX: f64 = 180.0;
+/// The latitude limit of Web Mercator, at which the map is square.
+const LATITUDE_MAX: f64 = 85.051_128_78;
+/// Bits per coordinate in a score.
+const BITS: u32 = 26;
+/// 2 to the power of [`BITS`].
+const STEPS: f64 = 67_108_864.0;
+/// Maximum number of score ranges that a search reads.
+const CELLS_MAX: usize = 16;
+
+/// A position on Earth, in degrees.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Point {
+    pub(crate) longitude: f64,
+    pub(crate) latitude: f64,
+}
+
+impl Point {
+    /// Returns `None` if the coordinates are out of range, which includes being too close to a pole.
+    pub(crate) fn new(longitude: f64, latitude: f64) -> Option<Point> {
+        let is_on_map = longitude.abs() <= LONGITUDE_MAX && latitude.abs() <= LATITUDE_MAX;
+        is_on_map.then_some(Point { longitude, latitude })
+    }
+
+    /// The center of the geohash cell with this score.
+    pub(crate) fn from_score(score: f64) -> Point {
+        let bits = truncate_to_u64(score);
+        let cell_center = |bits: u64, max: f64| {
+            let step = |number: u32| -max + f64::from(number) / STEPS * (max * 2.0);
+            let number = gather(bits);
+            ((step(number) + step(number.saturating_add(1))) / 2.0).clamp(-max, max)
+        };
+        Point { longitude: cell_center(bits >> 1, LONGITUDE_MAX), latitude: cell_center(bits, LATITUDE_MAX) }
+    }
+
+    pub(crate) fn score(self) -> f64 {
+        encode_geohash(self, LATITUDE_MAX) as f64
+    }
+
+    /// Great-circle distance in meters, by the haversine formula.
+    pub(crate) fn distance(self, other: Point) -> f64 {
+        let (latitude1, latitude2) = (self.latitude.to_radians(), other.latitude.to_radians());
+        let sin_half_longitude = ((other.longitude.to_radians() - self.longitude.to_radians()) / 2.0).sin();
+        if sin_half_longitude == 0.0 {
+            return EARTH_RADIUS * (latitude2 - latitude1).abs();
+        }
+        let sin_half_latitude = ((latitude2 - latitude1) / 2.0).sin();
+        let haversine = sin_half_latitude * sin_half_latitude
+            + latitude1.cos() * latitude2.cos() * sin_half_longitude * sin_half_longitude;
+        2.0 * EARTH_RADIUS * haversine.sqrt().asin()
+    }
+}
+
+/// Quantizes longitude and latitude and interleaves their bits, for latitudes within ±`latitude_max`.
+pub(crate) fn encode_geohash(point: Point, latitude_max: f64) -> u64 {
+    let step = |degrees: f64, max: f64| truncate_to_u64((degrees + max) / (max * 2.0) * STEPS);
+    spread(step(point.latitude, latitude_max)) | spread(step(point.longitude, LONGITUDE_MAX)) << 1
+}
+
+/// Moves the bits of `number` to the even bit positions.
+fn spread(number: u64) -> u64 {
+    (0..=BITS).fold(0, |spread, bit| spread | (number >> bit & 1) << (2 * bit))
+}
+
+/// Collects the even bits of `bits`. The inverse of [`spread`].
+fn gather(bits: u64) -> u32 {
+    (0..32).fold(0, |number, bit| number | u32::from(bits >> (2 * bit) & 1 == 1) << bit)
+}
+
+/// Truncates `number` to an integer as x86-64 does, with negative numbers in two's complement. Returns 0 if
+/// the result needs more than 64 bits.
+pub(crate) fn truncate_to_u64(number: f64) -> u64 {
+    let (exponent, fraction) = (number.to_bits() >> 52, number.to_bits() & ((1 << 52) - 1));
+    let mantissa = fraction | 1 << 52;
+    let magnitude = match exponent & 0x7ff {
+        exponent @ 1023..=1075 => mantissa >> (1075 - exponent),
+        exponent @ 1076..=1086 => mantissa << (exponent - 1075),
+        2047 if number < 0.0 => 1 << 63,
+        _ => 0,
+    };
+    if number < 0.0 { magnitude.wrapping_neg() } else { magnitude }
+}
+
+/// A search area, with sizes in meters.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shape {
+    Circle { radius: f64 },
+    Rectangle { width: f64, height: f64 },
+}
+
+impl Shape {
+    /// The distance of `point` from the center, or `None` if it is outside the shape.
+    pub(crate) fn distance(self, center: Point, point: Point) -> Option<f64> {
+        let distance = center.distance(point);
+        let is_inside = match self {
+            Shape::Circle { radius } => distance <= radius,
+            Shape::Rectangle { width, height } => {
+                let corner = Point { longitude: center.longitude, ..point };
+                corner.distance(center) <= height / 2.0 && corner.distance(point) <= width / 2.0
+            }
+        };
+        is_inside.then_some(distance)
+    }
+
+    /// A few score ranges, in ascending order, that together cover the shape.
+    pub(crate) fn cells(self, center: Point) -> Vec<Range<f64>> {
+        let bounding_box = self.bounds(center);
+        // Subdivide the map as a quadtree whose squares are score prefixes. A coordinate at its maximum is
+        // one step beyond the map, so it needs one extra bit.
+        let (mut squares, mut lower_bits) = (vec![0], BITS + 1);
+        while let Some(bits) = lower_bits.checked_sub(1) {
+            let quarters = squares.iter().flat_map(|square| (0..4).map(move |quarter| square << 2 | quarter));
+            let overlapping: Vec<u64> =
+                quarters.filter(|square| bounding_box.overlaps(*square, bits)).collect();
+            if overlapping.len() > CELLS_MAX {
+                break;
+            }
+            (squares, lower_bits) = (overlapping, bits);
+        }
+        let score = |square: u64| (square << (2 * lower_bits)) as f64;
+        squares.into_iter().map(|square| score(square)..score(square + 1)).collect()
+    }
+
+    /// The score range of the geohash cell around `center` where Redis starts its search. The cell is about
+    /// as wide as the shape.
+    pub(crate) fn center_cell(self, center: Point) -> Range<f64> {
+        let mut size = match self {
+            Shape::Circle { radius } => radius,
+            Shape::Rectangle { width, height } => (width / 2.0).hypot(height / 2.0),
+        };
+        let mut halvings = 0;
+        while size < HALF_EQUATOR && halvings <= BITS {
+            (size, halvings) = (size * 2.0, halvings + 1);
+        }
+        let latitude = center.latitude.abs();
+        let extra_levels = 1 + u32::from(latitude > 66.0) + u32::from(latitude > 80.0);
+        let lower_bits = 2 * (BITS - halvings.saturating_sub(extra_levels).clamp(1, BITS));
+        let square = truncate_to_u64(center.score()) >> lower_bits;
+        (square << lower_bits) as f64..((square + 1) << lower_bits) as f64
+    }
+
+    /// The bounding box of the shape.
+    fn bounds(self, center: Point) -> Bounds {
+        let (width, height) = match self {
+            Shape::Circle { radius } => (radius, radius),
+            Shape::Rectangle { width, height } => (width / 2.0, height / 2.0),
+        };
+        // Add a margin for rounding errors.
+        let with_margin = |degrees: f64| degrees * 1.000_001 + 0.000_001;
+        let latitude_delta = with_margin((height / EARTH_RADIUS).to_degrees());
+        // A meter spans the most degrees of longitude at the edge nearest to a pole.
+        let cos_latitude_min = (center.latitude.abs() + latitude_delta).min(LATITUDE_MAX).to_radians().cos();
+        let half = (width / EARTH_RADIUS / 2.0).min(std::f64::consts::FRAC_PI_2).sin() / cos_latitude_min;
+        let longitude_delta = with_margin(2.0 * half.min(1.0).asin().to_degrees());
+        let steps = |center: f64, delta: f64, max: f64| {
+            let step = |degrees: f64| truncate_to_u64((degrees.clamp(-max, max) + max) / (max * 2.0) * STEPS);
+            (center + delta >= -max && center - delta <= max)
+                .then(|| (step(center - delta), step(center + delta)))
+        };
+        Bounds {
+            rows: steps(center.latitude, latitude_delta, LATITUDE_MAX),
+            // Longitude wraps around at the antimeridian.
+            columns: [-360.0, 0.0, 360.0]
+                .map(|wrap_degrees| steps(center.longitude + wrap_degrees, longitude_delta, LONGITUDE_MAX)),
+        }
+    }
+}
+
+/// A bounding box, as inclusive ranges of quantized latitude and longitude.
+#[derive(Clone, Copy, Debug)]
+struct Bounds {
+    rows: Option<(u64, u64)>,
+    columns: [Option<(u64, u64)>; 3],
+}
+
+impl Bounds {
+    /// Whether the box overlaps `square`, whose coordinates omit their `lower_bits` lowest bits.
+    fn overlaps(&self, square: u64, lower_bits: u32) -> bool {
+        let is_in_range = |bits: u64, steps: Option<(u64, u64)>| {
+            let number = u64::from(gather(bits));
+            steps.is_some_and(|(first, last)| (first >> lower_bits..=last >> lower_bits).contains(&number))
+        };
+        is_in_range(square, self.rows)
+            && self.columns.iter().any(|columns| is_in_range(square >> 1, *columns))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn points() -> impl Strategy<Value = Point> {
+        let near =
+            |max: f64| prop_oneof![-max..=max, Just(max), Just(-max), max - 0.01..=max, -max..=0.01 - max];
+        (near(LONGITUDE_MAX), near(LATITUDE_MAX))
+            .prop_map(|(longitude, latitude)| Point { longitude, latitude })
+    }
+
+    proptest! {
+        #[test]
+        fn truncation_is_exact(number in 0u64..1 << 53, fraction in 0.0..0.4) {
+            prop_assert_eq!(truncate_to_u64(number as f64), number);
+            prop_assert_eq!(truncate_to_u64((number >> 8) as f64 + fraction), number >> 8);
+            prop_assert_eq!(truncate_to_u64(-1.0 - fraction), u64::MAX);
+        }
+
+        #[test]
+        fn a_decoded_score_is_close_to_the_original_point(point in points()) {
+            prop_assert!(Point::from_score(point.score()).distance(point) < 0.6);
+        }
+
+        /// Includes searches across the date line and near the poles.
+        #[test]
+        fn the_cells_cover_every_point_inside_the_shape(
+            center in points(), point in points(), near in 0.0..1.0f64, size in 0.0..8.0f64, is_circle: bool,
+        ) {
+            let towards = |from: f64, to: f64| from + (to - from) * near.powi(9);
+            let near = Point {
+                longitude: towards(center.longitude, point.longitude),
+                latitude: towards(center.latitude, point.latitude),
+            };
+            let mirrored = Point { longitude: -near.longitude, ..near };
+            let size = 10f64.powf(size);
+            let shape =
+                if is_circle { Shape::Circle { radius: size } } else { Shape::Rectangle { width: size, height: size } };
+            let cells = shape.cells(center);
+            prop_assert!(cells.len() <= CELLS_MAX && cells.is_sorted_by(|one, next| one.end <= next.start));
+            for point in [point, near, mirrored, center] {
+                let score = point.score();
+                let is_inside = shape.distance(center, Point::from_score(score)).is_some();
+                prop_assert!(!is_inside || cells.iter().any(|cell| cell.contains(&score)), "{cells:?} {score}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_small_search_reads_a_small_score_range() {
+        let center = Point { longitude: 13.4, latitude: 52.5 };
+        let cells = Shape::Circle { radius: 1000.0 }.cells(center);
+        let fraction_read: f64 =
+            cells.iter().map(|cell| cell.end - cell.start).sum::<f64>() / (STEPS * STEPS);
+        assert!(fraction_read < 1e-7, "{fraction_read}");
+    }
+}

@@ -1,0 +1,84 @@
+//! Multi-key commands: how to find their key arguments, and the types of their results.
+
+use std::ops::Range;
+
+use gyre_storage::ElementKind;
+
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
+
+/// The handler of a multi-key command. `sources` are the keys that it reads, and `args` all of its
+/// arguments.
+pub type MultiKeyHandler =
+    fn(sources: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError>;
+
+/// A command that reads several keys, and may overwrite a destination key.
+#[derive(Clone, Copy, Debug)]
+pub struct MultiKeyCommand {
+    /// The command name, in lowercase.
+    pub name: &'static str,
+    /// Finds the key arguments.
+    pub keys: fn(args: &[&[u8]]) -> Result<KeyPositions, CollectionError>,
+    pub run: MultiKeyHandler,
+}
+
+/// The positions of the keys among a command's arguments.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyPositions {
+    /// The key that the result overwrites.
+    pub destination: Option<usize>,
+    pub sources: Range<usize>,
+}
+
+/// The result of a multi-key command.
+#[derive(Clone, Debug, PartialEq)]
+pub struct MultiKeyResult {
+    pub reply: CollectionReply,
+    /// The new value of the destination key.
+    pub store: Option<NewCollection>,
+}
+
+/// A new collection. If it has no elements, the destination is deleted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewCollection {
+    pub kind: ElementKind,
+    /// The name and value of each element.
+    pub elements: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl MultiKeyResult {
+    /// A result that only replies and stores nothing.
+    pub(crate) fn reply_only(reply: CollectionReply) -> MultiKeyResult {
+        MultiKeyResult { reply, store: None }
+    }
+
+    /// A result that stores a new collection and replies with its size.
+    pub(crate) fn stored(
+        kind: ElementKind,
+        elements: impl Iterator<Item = (Vec<u8>, Vec<u8>)>,
+    ) -> MultiKeyResult {
+        let elements: Vec<_> = elements.collect();
+        MultiKeyResult {
+            reply: CollectionReply::count(elements.len()),
+            store: Some(NewCollection { kind, elements }),
+        }
+    }
+}
+
+/// Key positions for `key …`.
+pub(crate) fn all_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    Ok(KeyPositions { destination: None, sources: 0..args.len() })
+}
+
+/// Key positions for `destination key …`.
+pub(crate) fn destination_and_sources(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    Ok(KeyPositions { destination: Some(0), sources: args.len().min(1)..args.len() })
+}
+
+/// Key positions for `destination source`, followed by other arguments.
+pub(crate) fn destination_and_one_source(args: &[&[u8]]) -> Result<KeyPositions, CollectionError> {
+    if args.len() < 2 {
+        Err(CollectionError::SYNTAX)
+    } else {
+        Ok(KeyPositions { destination: Some(0), sources: 1..2 })
+    }
+}

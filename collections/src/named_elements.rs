@@ -1,0 +1,98 @@
+//! Commands that access only the elements named in their arguments, and so can run without loading all of a
+//! large collection.
+
+use gyre_storage::{ElementId, ElementKind};
+
+/// Which of a command's arguments are element names.
+#[derive(Clone, Copy, Debug)]
+enum NameArgs {
+    /// The argument at this index.
+    One(usize),
+    /// All arguments.
+    All,
+    /// After the options, the last argument of each group of this size.
+    LastOf(usize),
+    /// The first argument of each pair.
+    FirstOfPair,
+}
+
+const NAMED_ELEMENT_COMMANDS: &[(&str, ElementKind, NameArgs)] = &[
+    ("hget", ElementKind::Hash, NameArgs::One(0)),
+    ("hexists", ElementKind::Hash, NameArgs::One(0)),
+    ("hstrlen", ElementKind::Hash, NameArgs::One(0)),
+    ("hsetnx", ElementKind::Hash, NameArgs::One(0)),
+    ("hincrby", ElementKind::Hash, NameArgs::One(0)),
+    ("hincrbyfloat", ElementKind::Hash, NameArgs::One(0)),
+    ("hmget", ElementKind::Hash, NameArgs::All),
+    ("hdel", ElementKind::Hash, NameArgs::All),
+    ("hset", ElementKind::Hash, NameArgs::FirstOfPair),
+    ("hmset", ElementKind::Hash, NameArgs::FirstOfPair),
+    ("sismember", ElementKind::Set, NameArgs::One(0)),
+    ("smismember", ElementKind::Set, NameArgs::All),
+    ("sadd", ElementKind::Set, NameArgs::All),
+    ("srem", ElementKind::Set, NameArgs::All),
+    ("zscore", ElementKind::SortedSet, NameArgs::One(0)),
+    ("zmscore", ElementKind::SortedSet, NameArgs::All),
+    ("zadd", ElementKind::SortedSet, NameArgs::LastOf(2)),
+    ("zincrby", ElementKind::SortedSet, NameArgs::LastOf(2)),
+    ("zrem", ElementKind::SortedSet, NameArgs::All),
+    ("geoadd", ElementKind::SortedSet, NameArgs::LastOf(3)),
+    ("geopos", ElementKind::SortedSet, NameArgs::All),
+    ("geohash", ElementKind::SortedSet, NameArgs::All),
+    ("geodist", ElementKind::SortedSet, NameArgs::All),
+];
+
+/// Options of `ZADD` and `GEOADD`.
+const OPTIONS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
+
+/// The element IDs that the command `name` accesses with the arguments `args`, or a superset of them. `None`
+/// if the command may access unnamed elements.
+pub fn named_element_ids(name: &[u8], args: &[&[u8]]) -> Option<Vec<ElementId>> {
+    let is = |arg: &[u8], name: &str| arg.eq_ignore_ascii_case(name.as_bytes());
+    let &(_, kind, names) = NAMED_ELEMENT_COMMANDS.iter().find(|(command, ..)| is(name, command))?;
+    let is_option = |arg: &&&[u8]| OPTIONS.iter().any(|option| is(arg, option));
+    let named: Vec<&[u8]> = match names {
+        NameArgs::One(index) => args.get(index).copied().into_iter().collect(),
+        NameArgs::All => args.to_vec(),
+        NameArgs::FirstOfPair => args.iter().step_by(2).copied().collect(),
+        NameArgs::LastOf(count) => {
+            let options = args.iter().take_while(is_option).count();
+            args.iter().skip(options + count - 1).step_by(count).copied().collect()
+        }
+    };
+    Some(named.into_iter().map(|name| ElementId::named(kind, name)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::testing::Keyspace;
+    use crate::{KeyWriteSet, find};
+
+    proptest! {
+        #[test]
+        fn commands_behave_the_same_on_a_projection_of_the_named_elements(
+            setup in prop_oneof![Just("hset"), Just("sadd"), Just("zadd")],
+            numbers in prop::collection::vec(0u8..9, 0..9),
+            args in prop::collection::vec("[0-9]|nx|xx|gt|ch|incr", 0..7),
+        ) {
+            let mut keys = Keyspace::default();
+            let numbers: Vec<String> = numbers.iter().map(u8::to_string).collect();
+            let numbers: Vec<&[u8]> = numbers.iter().map(String::as_bytes).collect();
+            let _ = keys.run(setup.as_bytes(), &[&[&b"key"[..]], &numbers[..]].concat());
+            let args: Vec<&[u8]> = args.iter().map(String::as_bytes).collect();
+            for (name, ..) in NAMED_ELEMENT_COMMANDS {
+                let run = |mut key: KeyWriteSet| {
+                    let reply = (find(name.as_bytes()).unwrap().run)(&mut key, &args);
+                    key.finish_command();
+                    (reply, key.into_patch())
+                };
+                let ids = named_element_ids(name.as_bytes(), &args).unwrap();
+                let projection = keys.elements(b"key").projection(ids.into_iter());
+                prop_assert_eq!(run(keys.write_set(b"key")), run(keys.write_set_with(projection)), "{} {:?}", name, args);
+            }
+        }
+    }
+}

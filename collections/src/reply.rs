@@ -1,0 +1,211 @@
+//! Replies and errors of collection commands.
+
+use std::borrow::Cow;
+
+use gyre_storage::varint;
+
+/// A reply, in RESP3's data model.
+#[derive(Clone, Debug, PartialEq)]
+pub enum CollectionReply {
+    /// A null value.
+    Nil,
+    /// A null array.
+    NilArray,
+    Ok,
+    Integer(i64),
+    Bytes(Vec<u8>),
+    /// A score.
+    Double(f64),
+    /// A coordinate, written with up to 17 decimals: a double in RESP3, a bulk string in RESP2.
+    Decimal(Vec<u8>),
+    Array(Vec<CollectionReply>),
+    /// Alternating names and values.
+    Map(Vec<CollectionReply>),
+    Set(Vec<CollectionReply>),
+    /// Alternating names and values: nested pairs in RESP3, a flat array in RESP2.
+    Pairs(Vec<CollectionReply>),
+}
+
+/// A command error: Redis's error text, including its code.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CollectionError(pub Cow<'static, str>);
+
+impl CollectionError {
+    pub const WRONG_TYPE: CollectionError =
+        CollectionError::text("WRONGTYPE Operation against a key holding the wrong kind of value");
+    pub const SYNTAX: CollectionError = CollectionError::text("ERR syntax error");
+    /// A subcommand received invalid options. The caller, which knows the command's name, substitutes Redis's
+    /// exact message.
+    pub const INVALID_OPTIONS: CollectionError =
+        CollectionError::text("ERR unknown subcommand or wrong number of arguments");
+    pub const NOT_AN_INTEGER: CollectionError =
+        CollectionError::text("ERR value is not an integer or out of range");
+    pub const NOT_A_FLOAT: CollectionError = CollectionError::text("ERR value is not a valid float");
+
+    /// An error with this static text.
+    pub const fn text(text: &'static str) -> CollectionError {
+        CollectionError(Cow::Borrowed(text))
+    }
+}
+
+/// The bytes are not a valid encoded reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MalformedReply;
+
+/// Maximum nesting depth when decoding. No valid reply is deeper, so this only rejects malicious input.
+const DEPTH_MAX: usize = 8;
+
+impl CollectionReply {
+    /// An integer reply with a count.
+    pub fn count(count: usize) -> CollectionReply {
+        CollectionReply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    /// A bulk string reply with a copy of `bytes`.
+    pub fn bytes(bytes: &[u8]) -> CollectionReply {
+        CollectionReply::Bytes(bytes.to_vec())
+    }
+
+    /// An integer reply of 1 or 0.
+    pub fn flag(flag: bool) -> CollectionReply {
+        CollectionReply::Integer(flag.into())
+    }
+
+    /// The memory that the reply takes, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<CollectionReply>()
+            + match self {
+                CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => bytes.len(),
+                CollectionReply::Array(items)
+                | CollectionReply::Map(items)
+                | CollectionReply::Set(items)
+                | CollectionReply::Pairs(items) => items.iter().map(CollectionReply::memory_bytes).sum(),
+                CollectionReply::Nil
+                | CollectionReply::NilArray
+                | CollectionReply::Ok
+                | CollectionReply::Integer(_)
+                | CollectionReply::Double(_) => 0,
+            }
+    }
+
+    /// Appends the encoding in which replies are sent between nodes.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        let (code, children) = match self {
+            CollectionReply::Nil => (0, None),
+            CollectionReply::NilArray => (1, None),
+            CollectionReply::Ok => (2, None),
+            CollectionReply::Integer(_) => (3, None),
+            CollectionReply::Bytes(_) => (4, None),
+            CollectionReply::Double(_) => (5, None),
+            CollectionReply::Array(items) => (6, Some(items)),
+            CollectionReply::Map(items) => (7, Some(items)),
+            CollectionReply::Set(items) => (8, Some(items)),
+            CollectionReply::Pairs(items) => (9, Some(items)),
+            CollectionReply::Decimal(_) => (10, None),
+        };
+        out.push(code);
+        match self {
+            CollectionReply::Integer(number) => out.extend_from_slice(&number.to_le_bytes()),
+            CollectionReply::Double(number) => out.extend_from_slice(&number.to_le_bytes()),
+            CollectionReply::Bytes(bytes) | CollectionReply::Decimal(bytes) => {
+                varint::put(out, bytes.len() as u64);
+                out.extend_from_slice(bytes);
+            }
+            _ => {}
+        }
+        if let Some(items) = children {
+            varint::put(out, items.len() as u64);
+            items.iter().for_each(|item| item.encode(out));
+        }
+    }
+
+    /// Decodes the output of [`CollectionReply::encode`]. Trailing bytes are an error.
+    pub fn decode(bytes: &[u8]) -> Result<CollectionReply, MalformedReply> {
+        let mut rest = bytes;
+        let reply = take_reply(&mut rest, DEPTH_MAX).ok_or(MalformedReply)?;
+        if rest.is_empty() { Ok(reply) } else { Err(MalformedReply) }
+    }
+}
+
+fn take_reply(rest: &mut &[u8], depth: usize) -> Option<CollectionReply> {
+    let (&code, after) = rest.split_first()?;
+    *rest = after;
+    Some(match code {
+        0 => CollectionReply::Nil,
+        1 => CollectionReply::NilArray,
+        2 => CollectionReply::Ok,
+        3 => CollectionReply::Integer(i64::from_le_bytes(take_word(rest)?)),
+        4 | 10 => {
+            let length = take_length(rest)?;
+            let (bytes, after) = rest.split_at_checked(length)?;
+            *rest = after;
+            if code == 4 { CollectionReply::bytes(bytes) } else { CollectionReply::Decimal(bytes.to_vec()) }
+        }
+        5 => CollectionReply::Double(f64::from_le_bytes(take_word(rest)?)),
+        6..=9 => {
+            let (length, depth) = (take_length(rest)?, depth.checked_sub(1)?);
+            let mut items = Vec::new();
+            // Each item consumes at least one byte, so the input size bounds this loop.
+            for _ in 0..length {
+                items.push(take_reply(rest, depth)?);
+            }
+            match code {
+                6 => CollectionReply::Array(items),
+                7 => CollectionReply::Map(items),
+                8 => CollectionReply::Set(items),
+                _ => CollectionReply::Pairs(items),
+            }
+        }
+        _ => return None,
+    })
+}
+
+fn take_word(rest: &mut &[u8]) -> Option<[u8; 8]> {
+    let (word, after) = rest.split_first_chunk::<8>()?;
+    *rest = after;
+    Some(*word)
+}
+
+fn take_length(rest: &mut &[u8]) -> Option<usize> {
+    let (length, after) = varint::take(rest)?;
+    *rest = after;
+    usize::try_from(length).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn replies() -> impl Strategy<Value = CollectionReply> {
+        let leaf = prop_oneof![
+            Just(CollectionReply::Nil),
+            Just(CollectionReply::NilArray),
+            Just(CollectionReply::Ok),
+            any::<i64>().prop_map(CollectionReply::Integer),
+            any::<Vec<u8>>().prop_map(CollectionReply::Bytes),
+            any::<Vec<u8>>().prop_map(CollectionReply::Decimal),
+            (-1e9..1e9).prop_map(CollectionReply::Double),
+        ];
+        leaf.prop_recursive(3, 30, 5, |inner| {
+            let children = prop::collection::vec(inner, 0..5);
+            (children, 0..4).prop_map(|(items, kind)| match kind {
+                0 => CollectionReply::Array(items),
+                1 => CollectionReply::Map(items),
+                2 => CollectionReply::Set(items),
+                _ => CollectionReply::Pairs(items),
+            })
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn replies_round_trip_and_decoding_never_panics(reply in replies(), bytes: Vec<u8>) {
+            let mut encoded = Vec::new();
+            reply.encode(&mut encoded);
+            assert_eq!(CollectionReply::decode(&encoded), Ok(reply));
+            let _ = CollectionReply::decode(&bytes);
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! Union, intersection and difference of sorted sets. A plain set counts as a sorted set in which every score
+//! is 1.
+
+use gyre_storage::{Element, ElementKind, score_key};
+
+use crate::algebra::{Source, diff, inter, limit};
+use crate::args::{double, integer, is};
+use crate::multi_key::destination_and_one_source;
+use crate::{
+    CollectionError, CollectionReply, KeyPositions, KeyWriteSet, MultiKeyCommand, MultiKeyResult, score,
+};
+
+use super::{KIND, RangeForm, Scored, members, scored, select};
+use Operation::{Difference, Intersection, Union};
+
+pub(crate) const MULTI_KEY_COMMANDS: &[MultiKeyCommand] = &[
+    MultiKeyCommand {
+        name: "zunion",
+        keys: |args| keys(args, "zunion", None),
+        run: |keys, args| reply_with(keys, args, Union),
+    },
+    MultiKeyCommand {
+        name: "zunionstore",
+        keys: |args| keys(args, "zunionstore", Some(0)),
+        run: |keys, args| store(keys, args, Union),
+    },
+    MultiKeyCommand {
+        name: "zinter",
+        keys: |args| keys(args, "zinter", None),
+        run: |keys, args| reply_with(keys, args, Intersection),
+    },
+    MultiKeyCommand {
+        name: "zinterstore",
+        keys: |args| keys(args, "zinterstore", Some(0)),
+        run: |keys, args| store(keys, args, Intersection),
+    },
+    MultiKeyCommand { name: "zintercard", keys: |args| keys(args, "zintercard", None), run: zintercard },
+    MultiKeyCommand {
+        name: "zdiff",
+        keys: |args| keys(args, "zdiff", None),
+        run: |keys, args| reply_with(keys, args, Difference),
+    },
+    MultiKeyCommand {
+        name: "zdiffstore",
+        keys: |args| keys(args, "zdiffstore", Some(0)),
+        run: |keys, args| store(keys, args, Difference),
+    },
+    MultiKeyCommand { name: "zrangestore", keys: destination_and_one_source, run: zrangestore },
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Union,
+    Intersection,
+    Difference,
+}
+
+/// Key positions for `[destination] numkeys key …`.
+fn keys(args: &[&[u8]], name: &str, destination: Option<usize>) -> Result<KeyPositions, CollectionError> {
+    let first = destination.map_or(1, |at| at + 2);
+    let numkeys = integer(args.get(first - 1).ok_or(CollectionError::SYNTAX)?)?;
+    if numkeys < 1 {
+        return Err(CollectionError(
+            format!("ERR at least 1 input key is needed for '{name}' command").into(),
+        ));
+    }
+    let end = usize::try_from(numkeys).ok().and_then(|numkeys| first.checked_add(numkeys));
+    let end = end.filter(|end| *end <= args.len()).ok_or(CollectionError::SYNTAX)?;
+    Ok(KeyPositions { destination, sources: first..end })
+}
+
+/// `ZUNION numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]`, `ZINTER` and `ZDIFF`.
+fn reply_with(
+    keys: &[KeyWriteSet],
+    args: &[&[u8]],
+    operation: Operation,
+) -> Result<MultiKeyResult, CollectionError> {
+    let options = args.get(1 + keys.len()..).unwrap_or_default();
+    let (mut found, with_scores) = combine(keys, options, operation, true)?;
+    found.sort_by_key(|(name, score)| (score_key(*score), *name));
+    Ok(MultiKeyResult::reply_only(members(found.into_iter(), with_scores)))
+}
+
+/// `ZUNIONSTORE destination numkeys key … [WEIGHTS weight …] [AGGREGATE SUM | MIN | MAX]`, `ZINTERSTORE` and
+/// `ZDIFFSTORE`: returns the size of the result.
+fn store(
+    keys: &[KeyWriteSet],
+    args: &[&[u8]],
+    operation: Operation,
+) -> Result<MultiKeyResult, CollectionError> {
+    let options = args.get(2 + keys.len()..).unwrap_or_default();
+    Ok(stored(combine(keys, options, operation, false)?.0.into_iter()))
+}
+
+/// `ZINTERCARD numkeys key … [LIMIT limit]`: returns the size of the intersection.
+fn zintercard(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    let sources = sources(keys)?;
+    let limit = limit(args.get(1 + keys.len()..).unwrap_or_default())?;
+    Ok(MultiKeyResult::reply_only(CollectionReply::count(inter(&sources).take(limit).count())))
+}
+
+/// `ZRANGESTORE destination source start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count]`: returns the size
+/// of the result.
+fn zrangestore(keys: &[KeyWriteSet], args: &[&[u8]]) -> Result<MultiKeyResult, CollectionError> {
+    let ([source], [_, _, range @ ..]) = (keys, args) else { return Err(CollectionError::SYNTAX) };
+    let (found, _) = select(source, range, RangeForm::ZRANGESTORE)?;
+    Ok(stored(found.into_iter().map(scored)))
+}
+
+/// Stores a sorted set of these members.
+pub(crate) fn stored<'a>(members: impl Iterator<Item = Scored<'a>>) -> MultiKeyResult {
+    MultiKeyResult::stored(KIND, members.map(|(name, score)| (name.to_vec(), score::value(score).to_vec())))
+}
+
+fn sources(keys: &[KeyWriteSet]) -> Result<Vec<Source<'_>>, CollectionError> {
+    keys.iter().map(|key| Source::new(key, &[KIND, ElementKind::Set])).collect()
+}
+
+/// Returns the resulting members and scores, unordered, and whether `WITHSCORES` was given. That option is
+/// accepted only if `allows_scores`.
+fn combine<'a>(
+    keys: &'a [KeyWriteSet],
+    mut options: &[&[u8]],
+    operation: Operation,
+    allows_scores: bool,
+) -> Result<(Vec<Scored<'a>>, bool), CollectionError> {
+    let sources = sources(keys)?;
+    let (mut weights, mut aggregate, mut with_scores): (_, Aggregate, _) =
+        (vec![1.0; keys.len()], sum, false);
+    let allows_weights = operation != Difference;
+    while let Some((option, rest)) = options.split_first() {
+        options = match rest {
+            _ if allows_weights && rest.len() >= keys.len() && is(option, "weights") => {
+                let (args, rest) = rest.split_at(keys.len());
+                let parsed: Result<_, _> = args.iter().map(|arg| double(arg)).collect();
+                weights = parsed.map_err(|_| CollectionError::text("ERR weight value is not a float"))?;
+                rest
+            }
+            [name, rest @ ..] if allows_weights && is(option, "aggregate") => {
+                aggregate = match name {
+                    _ if is(name, "sum") => sum,
+                    _ if is(name, "min") => |one, other| if other < one { other } else { one },
+                    _ if is(name, "max") => |one, other| if other > one { other } else { one },
+                    _ => return Err(CollectionError::SYNTAX),
+                };
+                rest
+            }
+            _ if allows_scores && is(option, "withscores") => {
+                with_scores = true;
+                rest
+            }
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    let mut weighted: Vec<WeightedSource> = sources
+        .iter()
+        .zip(weights)
+        .map(|(source, weight)| WeightedSource { source: *source, weight })
+        .collect();
+    // The order of the sources determines how sums are rounded.
+    weighted.sort_by_key(|weighted| weighted.source.len());
+    let found = match operation {
+        Union => union(&weighted, aggregate),
+        Intersection => intersection(&weighted, aggregate),
+        Difference => diff(&sources).map(|member| (member.name(), score_of(member))).collect(),
+    };
+    Ok((found, with_scores))
+}
+
+/// Combines two scores of the same member.
+type Aggregate = fn(f64, f64) -> f64;
+
+fn sum(one: f64, other: f64) -> f64 {
+    or_zero(one + other)
+}
+
+/// Maps NaN to 0, as Redis does when infinities cancel.
+fn or_zero(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+fn score_of(member: &Element) -> f64 {
+    if member.id.kind == ElementKind::Set { 1.0 } else { member.score() }
+}
+
+/// A source and the weight by which its scores are multiplied.
+#[derive(Clone, Copy, Debug)]
+struct WeightedSource<'a> {
+    source: Source<'a>,
+    weight: f64,
+}
+
+impl<'a> WeightedSource<'a> {
+    fn members(self) -> impl Iterator<Item = (&'a Element, f64)> {
+        self.source.iter().map(move |member| (member, or_zero(self.weight * score_of(member))))
+    }
+
+    /// The weighted score of `member` in this source, if it is present.
+    fn score(self, member: &Element) -> Option<f64> {
+        self.source.get(member).map(|member| self.weight * score_of(member))
+    }
+}
+
+fn union<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
+    let mut all: Vec<(&Element, f64)> = sources.iter().copied().flat_map(WeightedSource::members).collect();
+    all.sort_by_key(|(member, _)| member.id.raw);
+    all.dedup_by(|(next, score), (member, sum)| {
+        let is_same = next.id.raw == member.id.raw;
+        if is_same {
+            *sum = aggregate(*sum, *score);
+        }
+        is_same
+    });
+    all.into_iter().map(|(member, score)| (member.name(), score)).collect()
+}
+
+fn intersection<'a>(sources: &[WeightedSource<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
+    let Some((smallest, others)) = sources.split_first() else { return Vec::new() };
+    let joined = |(member, score): (&'a Element, f64)| {
+        let join = |score, other: &WeightedSource| Some(aggregate(score, other.score(member)?));
+        Some((member.name(), others.iter().try_fold(score, join)?))
+    };
+    smallest.members().filter_map(joined).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::Keyspace;
+
+    #[test]
+    fn members_of_plain_sets_have_score_1() {
+        let lines = "
+            sadd s a b                       = 2
+            zadd z 5 b 7 c -inf d            = 3
+            zunion 2 s z WITHSCORES          = [d: -inf, a: 1, b: 6, c: 7]
+            zunion 2 s z WEIGHTS 3 0 AGGREGATE MAX WITHSCORES = [c: 0, d: 0, a: 3, b: 3]
+            zinter 2 s z WITHSCORES          = [b: 6]
+            zdiff 2 s z                      = [a]
+            zintercard 2 s z LIMIT 0         = 1
+            zunionstore to 2 s z             = 4
+            zunionstore to 2 s z WITHSCORES  = ERR syntax error
+            zunion 3 s z                     = ERR syntax error
+            zunion 0 s                       = ERR at least 1 input key is needed for 'zunion' command
+            zrangestore to z (-inf 5 BYSCORE = 1
+            zrange to 0 -1 WITHSCORES        = [b: 5]
+            hset hash a 1                    = 1
+            zunion 2 none hash               = WRONGTYPE Operation against a key holding the wrong kind of value";
+        Keyspace::default().check(lines);
+    }
+}

@@ -1,0 +1,31 @@
+//! `ZPOPMIN`, `ZPOPMAX` and `ZRANDMEMBER`.
+
+use crate::random::sample_reply;
+use crate::{CollectionError, CollectionReply, End, KeyWriteSet, args};
+
+use super::{KIND, members, scored};
+
+/// `ZPOPMIN key [count]`, or `ZPOPMAX`: removes the members with the lowest or the highest scores.
+pub(super) fn pop(
+    key: &mut KeyWriteSet,
+    args: &[&[u8]],
+    is_max: bool,
+) -> Result<CollectionReply, CollectionError> {
+    let count = match args {
+        [] => None,
+        [count] => Some(args::count(count)?),
+        _ => return Err(CollectionError::SYNTAX),
+    };
+    key.check_kind(KIND)?;
+    let popped = key.pop(KIND, if is_max { End::Right } else { End::Left }, count.unwrap_or(1));
+    Ok(match (members(popped.iter().map(scored), true), count) {
+        // Without a count, the member and its score form a flat array.
+        (CollectionReply::Pairs(pair), None) => CollectionReply::Array(pair),
+        (pairs, _) => pairs,
+    })
+}
+
+/// `ZRANDMEMBER key [count [WITHSCORES]]`.
+pub(super) fn zrandmember(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    sample_reply(key, KIND, args, "withscores", |member| CollectionReply::Double(member.score()))
+}

@@ -1,0 +1,210 @@
+//! Range queries on a sorted set: by rank, by score, and lexicographic among members with equal scores.
+
+use std::ops::Range;
+
+use gyre_storage::{Element, ElementId};
+
+use crate::args::{self, bound, integer, is};
+use crate::{CollectionError, CollectionReply, KeyWriteSet};
+
+use super::{KIND, members, scored};
+
+/// The type of a range's bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum By {
+    Rank,
+    Score,
+    Lex,
+}
+
+/// The range options that a command implies. Fields that are `None` are set by its arguments.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RangeForm {
+    by: Option<By>,
+    is_reversed: Option<bool>,
+    /// Whether `WITHSCORES` is allowed.
+    allows_scores: bool,
+}
+
+impl RangeForm {
+    pub(super) const ZRANGE: RangeForm = RangeForm { by: None, is_reversed: None, allows_scores: true };
+    pub(super) const ZRANGESTORE: RangeForm = RangeForm { allows_scores: false, ..RangeForm::ZRANGE };
+    pub(super) const ZREVRANGE: RangeForm = RangeForm::new(By::Rank, true);
+    pub(super) const ZRANGEBYSCORE: RangeForm = RangeForm::new(By::Score, false);
+    pub(super) const ZREVRANGEBYSCORE: RangeForm = RangeForm::new(By::Score, true);
+    pub(super) const ZRANGEBYLEX: RangeForm = RangeForm::new(By::Lex, false);
+    pub(super) const ZREVRANGEBYLEX: RangeForm = RangeForm::new(By::Lex, true);
+
+    const fn new(by: By, is_reversed: bool) -> RangeForm {
+        RangeForm { by: Some(by), is_reversed: Some(is_reversed), allows_scores: true }
+    }
+}
+
+/// A range boundary, which lies between two members.
+#[derive(Clone, Copy, Debug)]
+enum Boundary<'a> {
+    /// Before members with this score, or after them if the flag is set.
+    Score(f64, bool),
+    /// Before the member with this name, or after it if the flag is set.
+    Lex(&'a [u8], bool),
+    First,
+    Last,
+}
+
+impl Boundary<'_> {
+    /// The number of members before the boundary.
+    fn rank(self, key: &KeyWriteSet) -> usize {
+        key.score_rank(|score, name| match self {
+            Boundary::Score(at, is_after) => score < at || is_after && score == at,
+            Boundary::Lex(at, is_after) => name < at || is_after && name == at,
+            Boundary::First => false,
+            Boundary::Last => true,
+        })
+    }
+}
+
+/// The parsed bounds of a range.
+#[derive(Clone, Copy, Debug)]
+enum Bounds<'a> {
+    Ranks(i64, i64),
+    Boundaries(Boundary<'a>, Boundary<'a>),
+}
+
+impl<'a> Bounds<'a> {
+    fn parse(by: By, start: &'a [u8], stop: &'a [u8]) -> Result<Bounds<'a>, CollectionError> {
+        let boundaries = |parse_boundary: fn(&'a [u8], bool) -> Option<Boundary<'a>>, message| {
+            parse_boundary(start, false).zip(parse_boundary(stop, true)).ok_or(CollectionError::text(message))
+        };
+        let (start, stop) = match by {
+            By::Rank => return Ok(Bounds::Ranks(integer(start)?, integer(stop)?)),
+            By::Score => boundaries(score_boundary, "ERR min or max is not a float")?,
+            By::Lex => boundaries(lex_boundary, "ERR min or max not valid string range item")?,
+        };
+        Ok(Bounds::Boundaries(start, stop))
+    }
+
+    /// The ranks of the members in the range. If `is_reversed`, rank bounds count from the last member.
+    fn ranks(self, key: &KeyWriteSet, is_reversed: bool) -> Range<usize> {
+        let length = key.len(KIND);
+        match self {
+            Bounds::Boundaries(start, stop) => {
+                let start = start.rank(key);
+                start..stop.rank(key).max(start)
+            }
+            Bounds::Ranks(start, stop) => {
+                let Range { start, end } = args::ranks(start, stop, length);
+                if is_reversed { length - end..length - start } else { start..end }
+            }
+        }
+    }
+}
+
+/// Parses a score bound: `1` is inclusive, `(1` exclusive.
+fn score_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
+    match arg.strip_prefix(b"(") {
+        Some(score) => Some(Boundary::Score(bound(score)?, !is_stop)),
+        None => Some(Boundary::Score(bound(arg)?, is_stop)),
+    }
+}
+
+/// Parses a lexicographic bound: `[a` is inclusive, `(a` exclusive, and `-` and `+` are the two ends.
+fn lex_boundary(arg: &[u8], is_stop: bool) -> Option<Boundary<'_>> {
+    match arg {
+        b"-" => Some(Boundary::First),
+        b"+" => Some(Boundary::Last),
+        [b'(', name @ ..] => Some(Boundary::Lex(name, !is_stop)),
+        [b'[', name @ ..] => Some(Boundary::Lex(name, is_stop)),
+        _ => None,
+    }
+}
+
+/// Returns the members that `args` select, in order, and whether `WITHSCORES` was given. The syntax is
+/// `start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
+pub(super) fn select<'a>(
+    key: &'a KeyWriteSet,
+    args: &[&[u8]],
+    form: RangeForm,
+) -> Result<(Vec<&'a Element>, bool), CollectionError> {
+    let RangeForm { mut by, mut is_reversed, allows_scores } = form;
+    let (mut with_scores, mut offset, mut count) = (false, 0, -1);
+    let &[start, stop, ref options @ ..] = args else { return Err(CollectionError::SYNTAX) };
+    let mut rest = options;
+    while let Some((option, after)) = rest.split_first() {
+        rest = after;
+        match (option, after) {
+            _ if allows_scores && is(option, "WITHSCORES") => with_scores = true,
+            (_, [first, second, after @ ..]) if is(option, "LIMIT") => {
+                (offset, count, rest) = (integer(first)?, integer(second)?, after);
+            }
+            _ if is_reversed.is_none() && is(option, "REV") => is_reversed = Some(true),
+            _ if by.is_none() && is(option, "BYLEX") => by = Some(By::Lex),
+            _ if by.is_none() && is(option, "BYSCORE") => by = Some(By::Score),
+            _ => return Err(CollectionError::SYNTAX),
+        }
+    }
+    let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed.unwrap_or(false));
+    if count != -1 && by == By::Rank {
+        let text = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX";
+        return Err(CollectionError::text(text));
+    }
+    if with_scores && by == By::Lex {
+        let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
+        return Err(CollectionError::text(text));
+    }
+    let is_swapped = is_reversed && by != By::Rank;
+    let (start, stop) = if is_swapped { (stop, start) } else { (start, stop) };
+    let bounds = Bounds::parse(by, start, stop)?;
+    key.check_kind(KIND)?;
+
+    let Range { start, end } = bounds.ranks(key, is_reversed);
+    // A negative offset skips everything, and a negative count takes everything. Ranges by rank ignore the
+    // offset.
+    let offset = if by == By::Rank { 0 } else { offset };
+    let skipped = usize::try_from(offset).unwrap_or(usize::MAX).min(end - start);
+    let taken = usize::try_from(count).unwrap_or(usize::MAX).min(end - start - skipped);
+    let first = if is_reversed { end - skipped - taken } else { start + skipped };
+    let mut members: Vec<&Element> = key.by_score(first).take(taken).collect();
+    if is_reversed {
+        members.reverse();
+    }
+    Ok((members, with_scores))
+}
+
+/// `ZRANGE` and its older forms.
+pub(super) fn zrange(
+    key: &KeyWriteSet,
+    args: &[&[u8]],
+    form: RangeForm,
+) -> Result<CollectionReply, CollectionError> {
+    let (found, with_scores) = select(key, args, form)?;
+    Ok(members(found.into_iter().map(scored), with_scores))
+}
+
+/// `ZREMRANGEBYRANK key start stop`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX`: returns the number of members
+/// removed.
+pub(super) fn remove(
+    key: &mut KeyWriteSet,
+    args: &[&[u8]],
+    by: By,
+) -> Result<CollectionReply, CollectionError> {
+    let ranks = ranks(key, args, by)?;
+    let ids: Vec<ElementId> = key.by_score(ranks.start).take(ranks.len()).map(|member| member.id).collect();
+    Ok(CollectionReply::count(ids.into_iter().filter(|id| key.remove_by_id(*id)).count()))
+}
+
+/// `ZCOUNT key min max`.
+pub(super) fn zcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(CollectionReply::count(ranks(key, args, By::Score)?.len()))
+}
+
+/// `ZLEXCOUNT key min max`.
+pub(super) fn zlexcount(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
+    Ok(CollectionReply::count(ranks(key, args, By::Lex)?.len()))
+}
+
+fn ranks(key: &KeyWriteSet, args: &[&[u8]], by: By) -> Result<Range<usize>, CollectionError> {
+    let &[start, stop] = args else { return Err(CollectionError::SYNTAX) };
+    let bounds = Bounds::parse(by, start, stop)?;
+    key.check_kind(KIND)?;
+    Ok(bounds.ranks(key, false))
+}

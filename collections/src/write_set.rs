@@ -1,0 +1,454 @@
+//! The write set of one key: a command's view of the key, including its own uncommitted changes.
+
+mod overlay;
+
+use std::collections::BTreeMap;
+
+use gyre_storage::hyperloglog::HyperLogLog;
+use gyre_storage::{
+    Element, ElementId, ElementKind, Elements, Hlc, LIST_MIDDLE, Patch, Record, SHARED_RANK, StreamTrim,
+    UnixMillis, Version, outer_position,
+};
+
+use crate::{CollectionError, score};
+use overlay::Overlay;
+
+/// The version of uncommitted changes. It is newer than any stored version, so a command reads its own
+/// writes.
+const UNCOMMITTED: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
+
+/// Bit shift of the time in a list element ID, which gives each millisecond 2^16 IDs.
+const LIST_ID_TIME_SHIFT: u32 = 16;
+/// Minimum gap between two list element IDs for inserting between them. In a smaller gap, two nodes might
+/// choose the same ID.
+const ID_GAP_MIN: u128 = 1 << 32;
+/// Number of elements fetched at a time when iterating backward.
+const REVERSE_BLOCK_LEN: usize = 64;
+/// Number of random picks that may hit removed elements before falling back to merging the overlay.
+const RANDOM_ATTEMPTS_MAX: usize = 8;
+
+/// An end of a list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum End {
+    Left,
+    Right,
+}
+
+impl End {
+    /// The element ID that is farther toward this end.
+    fn farther(self, one: u64, other: u64) -> u64 {
+        if self == End::Right { one.max(other) } else { one.min(other) }
+    }
+}
+
+/// The bit position of the primary rank in an actor ID.
+const ACTOR_RANK_SHIFT: u32 = 60;
+
+/// The actor ID of the writer `writer_id` when it acts as a key's primary. `primary_rank` is its position
+/// in the key's preference list (0 for the first replica). Two nodes that act as the primary concurrently
+/// have different ranks.
+pub fn actor(writer_id: u64, primary_rank: usize) -> u64 {
+    let primary_rank = u64::try_from(primary_rank).unwrap_or(u64::MAX).min(SHARED_RANK.into());
+    writer_id << (u64::BITS - ACTOR_RANK_SHIFT) >> (u64::BITS - ACTOR_RANK_SHIFT)
+        | primary_rank << ACTOR_RANK_SHIFT
+}
+
+/// The environment of a command: its inputs other than the key and the arguments.
+#[derive(Clone, Copy, Debug)]
+pub struct CommandEnv {
+    pub now: UnixMillis,
+    /// The writer's ID, from [`actor`]. It gives distinct element IDs to what two nodes add to a list or
+    /// stream concurrently.
+    pub actor: u64,
+    /// The seed of the command's random numbers.
+    pub random_seed: u64,
+}
+
+/// One key, and a command's uncommitted changes to it.
+#[derive(Clone, Debug)]
+pub struct KeyWriteSet {
+    elements: Overlay,
+    /// The key's record, if it holds a string.
+    string: Option<Record>,
+    env: CommandEnv,
+    /// The expiry before any change.
+    expiry: Option<UnixMillis>,
+    /// The new expiry, if it was changed.
+    new_expiry: Option<Option<UnixMillis>>,
+}
+
+impl KeyWriteSet {
+    /// Creates an empty write set for a key that holds `string` or `elements`.
+    pub fn new(elements: Elements, string: Option<Record>, env: CommandEnv) -> KeyWriteSet {
+        let (expiry, elements) = (elements.expiry(), Overlay::new(elements));
+        KeyWriteSet { elements, string, env, expiry, new_expiry: None }
+    }
+
+    /// Converts the changes to an element patch, which is empty if nothing changed.
+    pub fn into_patch(self) -> Patch {
+        let (mut patch, mut watermarks) = (Patch::default(), BTreeMap::new());
+        let stream_watermarks = self.stream_watermarks();
+        for (id, element) in self.elements.changed() {
+            // Only the writer that pushed an element may remove it with a trim watermark instead of a
+            // tombstone.
+            let is_own = id.kind == ElementKind::List && id.halves().1 == self.env.actor;
+            if let Some(element) = element {
+                patch.put(id, element.name(), element.value());
+            } else if stream_watermarks.iter().any(|watermark| watermark.covers(id)) {
+                // Covered by a stream trim watermark, which is added below.
+            } else if is_own && let Some((watermark_id, position)) = self.elements.trim_watermark_for(id) {
+                watermarks
+                    .entry(watermark_id)
+                    .and_modify(|previous| *previous = outer_position(*previous, position))
+                    .or_insert(position);
+            } else {
+                patch.delete(id);
+            }
+        }
+        watermarks.into_iter().for_each(|(watermark_id, position)| patch.trim_list(watermark_id, position));
+        if let Some(expires_at) = self.new_expiry {
+            patch.expire(expires_at);
+        }
+        stream_watermarks.iter().for_each(|watermark| patch.trim_stream(watermark));
+        patch
+    }
+
+    /// The trim watermarks that can replace a stream's tombstones, if this command removed anything from it.
+    fn stream_watermarks(&self) -> Vec<StreamTrim> {
+        let has_removals = |kind: &ElementKind| {
+            let mut changed = self.elements.changed();
+            changed.any(|(id, element)| id.kind == *kind && element.is_none())
+        };
+        let kinds = [ElementKind::StreamEntry, ElementKind::Stream].into_iter().filter(has_removals);
+        kinds.filter_map(|kind| self.elements.all().plan_stream_trim(kind, self.primary_rank())).collect()
+    }
+
+    /// The actor that makes the changes.
+    pub(crate) fn actor(&self) -> u64 {
+        self.env.actor
+    }
+
+    /// The primary rank of the node that runs the command. See [`actor`].
+    pub fn primary_rank(&self) -> u8 {
+        u8::try_from(self.env.actor >> ACTOR_RANK_SHIFT).unwrap_or(SHARED_RANK)
+    }
+
+    /// Whether the key has no elements.
+    pub fn is_empty(&self) -> bool {
+        self.elements.kind().is_none()
+    }
+
+    /// Whether the key holds a string.
+    pub fn is_string(&self) -> bool {
+        // An earlier command in the same write set may have created a HyperLogLog.
+        self.string.is_some() || self.elements.len(ElementKind::Sketch) > 0
+    }
+
+    /// Whether the key does not exist.
+    pub fn is_absent(&self) -> bool {
+        !self.is_string() && self.is_empty()
+    }
+
+    /// Sets the key's expiry, or removes it with `None`.
+    pub fn expire(&mut self, expires_at: Option<UnixMillis>) {
+        self.new_expiry = Some(expires_at);
+    }
+
+    /// Finishes a command. A key without elements no longer exists, so its expiry is cleared and does not
+    /// apply to later writes.
+    pub fn finish_command(&mut self) {
+        if self.is_absent() && self.new_expiry.unwrap_or(self.expiry).is_some() {
+            self.new_expiry = Some(None);
+        }
+    }
+
+    /// The command's current time.
+    pub fn now(&self) -> UnixMillis {
+        self.env.now
+    }
+
+    /// The next pseudorandom number below `bound`, which must not be 0.
+    pub fn random_below(&mut self, bound: usize) -> usize {
+        // Steele, Lea, Flood 2014 (SplitMix64).
+        self.env.random_seed = self.env.random_seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.env.random_seed;
+        bits = (bits ^ bits >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ bits >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        let bits = u128::from(bits ^ bits >> 31);
+        usize::try_from((bits * bound as u128) >> 64).unwrap_or_default()
+    }
+
+    /// Fails with `WRONGTYPE` unless the key is of `kind` or does not exist.
+    pub fn check_kind(&self, kind: ElementKind) -> Result<(), CollectionError> {
+        let is_wrong_type = self.is_string() || self.elements.kind().is_some_and(|existing| existing != kind);
+        if is_wrong_type { Err(CollectionError::WRONG_TYPE) } else { Ok(()) }
+    }
+
+    /// The key's HyperLogLog, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    /// The key holds something other than a valid HyperLogLog.
+    pub fn sketch(&self) -> Result<Option<HyperLogLog>, CollectionError> {
+        if !self.is_empty() {
+            return Err(CollectionError::WRONG_TYPE);
+        }
+        let string = self.string.as_ref().and_then(|record| record.view(self.now())?.text());
+        let own = self
+            .get_by_id(ElementId::sketch(self.env.actor))
+            .and_then(|own| HyperLogLog::read(own.value()).ok());
+        let mut merged = string.map(|string| HyperLogLog::read(&string)).transpose()?;
+        match (&mut merged, own) {
+            (Some(merged), Some(own)) => {
+                merged.merge(&own);
+            }
+            (None, own) => merged = own,
+            _ => {}
+        }
+        Ok(merged)
+    }
+
+    /// Updates the key's HyperLogLog with `add`, which returns whether it changed a sketch. Returns whether
+    /// the HyperLogLog was changed or created.
+    pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
+        let existing = self.sketch()?;
+        let exists = existing.is_some();
+        let is_new = add(&mut existing.unwrap_or_default()) || !exists;
+        if is_new {
+            let id = ElementId::sketch(self.env.actor);
+            let own = self.elements.get(id).and_then(|own| HyperLogLog::read(own.value()).ok());
+            let existed = own.is_some();
+            let mut own = own.unwrap_or_default();
+            add(&mut own);
+            self.elements.put(id, Some(Element::new(id, UNCOMMITTED, b"", &own.into_string())), existed);
+        }
+        Ok(is_new)
+    }
+
+    /// Whether the write set changes a HyperLogLog.
+    pub fn has_changed_sketch(&self) -> bool {
+        self.elements.changed().any(|(id, _)| id.kind == ElementKind::Sketch)
+    }
+
+    /// Number of elements of `kind`.
+    pub fn len(&self, kind: ElementKind) -> usize {
+        self.elements.len(kind)
+    }
+
+    /// Iterates over the elements from `index`: in list order for a list, and otherwise in an arbitrary
+    /// but stable order.
+    pub fn iter(&self, kind: ElementKind, index: usize) -> impl Iterator<Item = &Element> + Clone {
+        self.elements.all().iter(kind, index)
+    }
+
+    /// Like [`KeyWriteSet::iter`], but from the last element to the first.
+    pub fn iter_back(&self, kind: ElementKind) -> impl Iterator<Item = &Element> {
+        let length = self.len(kind);
+        (0..length.div_ceil(REVERSE_BLOCK_LEN)).rev().flat_map(move |block| {
+            let elements: Vec<&Element> =
+                self.iter(kind, block * REVERSE_BLOCK_LEN).take(REVERSE_BLOCK_LEN).collect();
+            elements.into_iter().rev()
+        })
+    }
+
+    /// The field or member named `name`.
+    pub fn get(&self, kind: ElementKind, name: &[u8]) -> Option<&Element> {
+        self.get_by_id(ElementId::named(kind, name))
+    }
+
+    /// The element with ID `id`.
+    pub fn get_by_id(&self, id: ElementId) -> Option<&Element> {
+        self.elements.get(id)
+    }
+
+    /// Number of elements before the ID `id`.
+    pub fn rank_of(&self, id: ElementId) -> usize {
+        self.elements.all().rank_of(id)
+    }
+
+    /// Sets a field's value, or adds a member (with an empty `value`). Returns whether it is new.
+    pub fn put(&mut self, kind: ElementKind, name: &[u8], value: &[u8]) -> bool {
+        let id = ElementId::named(kind, name);
+        let existed = self.elements.get(id).is_some();
+        self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, value)), existed);
+        !existed
+    }
+
+    /// Adds a member without a value, unless it exists. Returns whether it is new.
+    pub fn add(&mut self, kind: ElementKind, name: &[u8]) -> bool {
+        let id = ElementId::named(kind, name);
+        let is_new = self.elements.get(id).is_none();
+        if is_new {
+            self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, b"")), false);
+        }
+        is_new
+    }
+
+    /// Sets the name and value of the element with ID `id`.
+    pub fn put_by_id(&mut self, id: ElementId, name: &[u8], value: &[u8]) {
+        let existed = self.elements.get(id).is_some();
+        self.elements.put(id, Some(Element::new(id, UNCOMMITTED, name, value)), existed);
+    }
+
+    /// Removes the field or member named `name`. Returns whether it existed.
+    pub fn remove(&mut self, kind: ElementKind, name: &[u8]) -> bool {
+        self.remove_by_id(ElementId::named(kind, name))
+    }
+
+    /// Removes the element with ID `id`. Returns whether it existed.
+    pub fn remove_by_id(&mut self, id: ElementId) -> bool {
+        let existed = self.elements.get(id).is_some();
+        if existed {
+            self.elements.put(id, None, true);
+        }
+        existed
+    }
+
+    /// Removes the elements with the IDs `ids`.
+    pub fn remove_all(&mut self, ids: impl IntoIterator<Item = ElementId>) {
+        for id in ids {
+            self.remove_by_id(id);
+        }
+    }
+
+    /// Removes and returns up to `count` elements from one end of a list or sorted set, outermost first. The
+    /// left end of a sorted set has the lowest scores.
+    pub fn pop(&mut self, kind: ElementKind, end: End, count: usize) -> Vec<Element> {
+        let mut popped = Vec::new();
+        while popped.len() < count
+            && let Some(element) = self.elements.outermost(kind, end).cloned()
+        {
+            self.elements.put(element.id, None, true);
+            popped.push(element);
+        }
+        popped
+    }
+
+    /// An element chosen uniformly at random.
+    pub fn random(&mut self, kind: ElementKind) -> Option<Element> {
+        let (length, base_len) = (self.len(kind), self.elements.base_len(kind));
+        for _ in 0..if base_len == 0 { 0 } else { RANDOM_ATTEMPTS_MAX } {
+            let index = self.random_below(base_len);
+            if let Some(element) = self.elements.unchanged_base_element(kind, index) {
+                return Some(element.clone());
+            }
+        }
+        let index = (length > 0).then(|| self.random_below(length))?;
+        self.elements.all().nth(kind, index).cloned()
+    }
+
+    /// Removes all elements.
+    pub fn clear(&mut self, kind: ElementKind) {
+        let ids: Vec<ElementId> = self.iter(kind, 0).map(|element| element.id).collect();
+        ids.into_iter().for_each(|id| self.elements.put(id, None, true));
+    }
+
+    /// The score of a member of a sorted set.
+    pub fn score(&self, name: &[u8]) -> Option<f64> {
+        self.get(ElementKind::SortedSet, name).map(Element::score)
+    }
+
+    /// Sets the score of a sorted set member. `score` must not be NaN. Returns whether the member is new.
+    pub fn set_score(&mut self, name: &[u8], score: f64) -> bool {
+        self.put(ElementKind::SortedSet, name, &score::value(score))
+    }
+
+    /// Iterates over a sorted set in order of score and name, from `index`.
+    pub fn by_score(&self, index: usize) -> impl Iterator<Item = &Element> + Clone {
+        self.elements.all().by_score(index)
+    }
+
+    /// The partition point of `is_before` in a sorted set: the number of leading members, in order of score
+    /// and name, that satisfy it.
+    pub fn score_rank(&self, is_before: impl Fn(f64, &[u8]) -> bool) -> usize {
+        self.elements.all().score_rank(is_before)
+    }
+
+    /// Adds an element at one end of a list.
+    pub fn push(&mut self, end: End, value: &[u8]) {
+        let time_offset = self.env.now.0 << LIST_ID_TIME_SHIFT;
+        let outermost = self.elements.outer_position(end, self.env.actor);
+        let high = match end {
+            End::Right => LIST_MIDDLE
+                .saturating_add(time_offset)
+                .max(outermost.map_or(0, |last| last.saturating_add(1))),
+            End::Left => LIST_MIDDLE
+                .saturating_sub(time_offset)
+                .min(outermost.map_or(u64::MAX, |first| first.saturating_sub(1))),
+        };
+        let position = u128::from(high) << 64 | u128::from(self.env.actor);
+        self.put_in_list(position, value);
+    }
+
+    /// Replaces the value at `index` in a list. Returns whether that index exists.
+    pub fn set(&mut self, index: usize, value: &[u8]) -> bool {
+        let id = self.iter(ElementKind::List, index).next().map(|element| element.id);
+        if let Some(id) = id {
+            self.put_in_list(id.raw, value);
+        }
+        id.is_some()
+    }
+
+    /// Inserts an element before `index` in a list, or appends it if there is no such index.
+    pub fn insert(&mut self, index: usize, value: &[u8]) {
+        let position =
+            |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
+        let (before, after) = (index.checked_sub(1).and_then(position), position(index));
+        let (Some(before), Some(after)) = (before, after) else {
+            return self.push(if index == 0 { End::Left } else { End::Right }, value);
+        };
+        let gap = after - before;
+        if gap < ID_GAP_MIN {
+            self.relabel_around(index);
+            return self.insert(index, value);
+        }
+        // Offset the midpoint by the actor ID, because another node may insert into the same gap
+        // concurrently.
+        let position = before + gap / 2 + u128::from(self.env.actor) % (gap / 4);
+        self.put_in_list(position, value);
+    }
+
+    /// Relabels the list elements around `index` to widen the gaps between their IDs, using the smallest
+    /// window that has enough space. A larger window requires larger gaps, which amortizes the cost of
+    /// relabeling.
+    fn relabel_around(&mut self, index: usize) {
+        let length = self.len(ElementKind::List);
+        let mut width = 8;
+        loop {
+            let first = index.saturating_sub(width);
+            let moved: Vec<Element> = self.iter(ElementKind::List, first).take(width * 2).cloned().collect();
+            let count = moved.len() as u128;
+            let position =
+                |index: usize| self.iter(ElementKind::List, index).next().map(|element| element.id.raw);
+            // The ID space beyond the ends of a list is effectively unlimited.
+            let margin = (count + 1) * count * ID_GAP_MIN * 4;
+            let low = first.checked_sub(1).and_then(position);
+            let low = low
+                .or_else(|| position(0).map(|position| position.saturating_sub(margin)))
+                .unwrap_or_default();
+            let high = position(first + moved.len());
+            let high = high
+                .or_else(|| position(length - 1).map(|position| position.saturating_add(margin)))
+                .unwrap_or(u128::MAX);
+            let gap = (high - low) / (count + 1);
+            if gap < count * ID_GAP_MIN * 2 && moved.len() < length {
+                width *= 2;
+                continue;
+            }
+            moved.iter().for_each(|element| self.elements.put(element.id, None, true));
+            let mut position = low + u128::from(self.env.actor) % gap.max(1);
+            for element in &moved {
+                position += gap;
+                self.put_in_list(position, element.value());
+            }
+            return;
+        }
+    }
+
+    /// Sets the value of the list element with ID `position`.
+    fn put_in_list(&mut self, position: u128, value: &[u8]) {
+        self.put_by_id(ElementId { kind: ElementKind::List, raw: position }, b"", value);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,158 @@
+//! A key's elements with an overlay of uncommitted changes.
+//!
+//! The base elements are shared and copy-on-write, so modifying them is expensive. Lookups by name, counts
+//! and pops avoid that cost. The overlay is merged lazily, on the first ordered access after a change.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
+use gyre_storage::{Element, ElementId, ElementKind, Elements, LIST_MIDDLE, ListSide};
+
+use super::{End, UNCOMMITTED};
+
+#[derive(Clone, Debug)]
+pub(super) struct Overlay {
+    base: Elements,
+    /// The new state of each changed element ID; `None` if removed.
+    changed: BTreeMap<ElementId, Option<Element>>,
+    /// The change in element count relative to `base`, by kind.
+    len_delta: [isize; ElementKind::COUNT],
+    /// Whether any element was added or replaced.
+    has_puts: bool,
+    /// A lower bound on the number of `base` elements removed from each end.
+    removed_from_end: BTreeMap<(ElementKind, End), usize>,
+    /// The outermost element ID (its upper half) at each end of a list, cached for pushes.
+    outer_position: BTreeMap<End, Option<u64>>,
+    merged: OnceCell<Elements>,
+    /// The state of each side of a list, cached for computing trim watermarks. No changes may follow once it
+    /// is set.
+    sides: [OnceCell<ListSide>; 2],
+}
+
+impl Overlay {
+    pub(super) fn new(base: Elements) -> Overlay {
+        Overlay {
+            base,
+            changed: BTreeMap::new(),
+            len_delta: [0; ElementKind::COUNT],
+            has_puts: false,
+            removed_from_end: BTreeMap::new(),
+            outer_position: BTreeMap::new(),
+            merged: OnceCell::new(),
+            sides: [OnceCell::new(), OnceCell::new()],
+        }
+    }
+
+    /// All elements, with the changes merged in.
+    pub(super) fn all(&self) -> &Elements {
+        if self.changed.is_empty() {
+            return &self.base;
+        }
+        self.merged.get_or_init(|| {
+            let mut merged = self.base.clone();
+            self.changed
+                .iter()
+                .for_each(|(id, element)| merged.overwrite(*id, UNCOMMITTED, element.as_ref()));
+            merged
+        })
+    }
+
+    /// The new state of each changed element ID.
+    pub(super) fn changed(&self) -> impl Iterator<Item = (ElementId, Option<&Element>)> {
+        self.changed.iter().map(|(id, element)| (*id, element.as_ref()))
+    }
+
+    pub(super) fn get(&self, id: ElementId) -> Option<&Element> {
+        self.changed.get(&id).map_or_else(|| self.base.get(id), Option::as_ref)
+    }
+
+    /// Sets or removes the element with ID `id`. `existed` is whether it existed before.
+    pub(super) fn put(&mut self, id: ElementId, element: Option<Element>, existed: bool) {
+        if let Some(len_delta) = self.len_delta.get_mut(id.kind as usize) {
+            *len_delta += isize::from(element.is_some()) - isize::from(existed);
+        }
+        self.has_puts |= element.is_some();
+        for (end, outer_position) in self.outer_position.iter_mut().filter(|_| id.kind == ElementKind::List) {
+            let high = id.halves().0;
+            *outer_position =
+                Some(outer_position.map_or(high, |outer_position| end.farther(outer_position, high)));
+        }
+        if let Some(merged) = self.merged.get_mut() {
+            merged.overwrite(id, UNCOMMITTED, element.as_ref());
+        }
+        self.changed.insert(id, element);
+    }
+
+    /// Number of elements of `kind`.
+    pub(super) fn len(&self, kind: ElementKind) -> usize {
+        let len_delta = self.len_delta.get(kind as usize).copied().unwrap_or_default();
+        self.base.len(kind).saturating_add_signed(len_delta)
+    }
+
+    /// The collection's kind, or `None` if it is empty.
+    pub(super) fn kind(&self) -> Option<ElementKind> {
+        let has_any = |kind: &ElementKind| self.len(*kind) > 0 || self.base.has_omitted(*kind);
+        ElementKind::TYPES.into_iter().find(has_any)
+    }
+
+    /// Whether all changes are removals and the overlay is not yet merged.
+    fn has_only_removals(&self) -> bool {
+        !self.has_puts && self.merged.get().is_none()
+    }
+
+    /// The element at one end of a list, or the lowest or highest member of a sorted set.
+    pub(super) fn outermost(&mut self, kind: ElementKind, end: End) -> Option<&Element> {
+        if !self.has_only_removals() {
+            return nth(self.all(), kind, end, 0);
+        }
+        let removed_from_end = self.removed_from_end.entry((kind, end)).or_default();
+        while let Some(element) = nth(&self.base, kind, end, *removed_from_end)
+            && self.changed.contains_key(&element.id)
+        {
+            *removed_from_end += 1;
+        }
+        nth(&self.base, kind, end, *removed_from_end)
+    }
+
+    /// The trim watermark that records the removal of `removed` from a list, if it needs no tombstone. See
+    /// [`Elements::list_watermark_after_pop`].
+    pub(super) fn trim_watermark_for(&self, removed: ElementId) -> Option<(ElementId, u64)> {
+        let is_right = removed.halves().0 >= LIST_MIDDLE;
+        let side = self.sides.get(usize::from(is_right))?;
+        self.base.list_watermark_after_pop(
+            removed,
+            *side.get_or_init(|| self.base.list_side(is_right, &self.changed)),
+        )
+    }
+
+    /// A cached [`Elements::outermost_position`].
+    pub(super) fn outer_position(&mut self, end: End, actor: u64) -> Option<u64> {
+        if let Some(outer_position) = self.outer_position.get(&end) {
+            return *outer_position;
+        }
+        let outer_position = self.all().outermost_position(end == End::Right, actor);
+        self.outer_position.insert(end, outer_position);
+        outer_position
+    }
+
+    /// The `base` element of `kind` at `index`, if it has not been removed and all changes are unmerged
+    /// removals.
+    pub(super) fn unchanged_base_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
+        let element = self.base.nth(kind, index).filter(|_| self.has_only_removals())?;
+        (!self.changed.contains_key(&element.id)).then_some(element)
+    }
+
+    /// Number of elements of `kind` in `base`.
+    pub(super) fn base_len(&self, kind: ElementKind) -> usize {
+        self.base.len(kind)
+    }
+}
+
+/// The element at `index`, counted from `end`.
+fn nth(elements: &Elements, kind: ElementKind, end: End, index: usize) -> Option<&Element> {
+    let index = match end {
+        End::Left => index,
+        End::Right => elements.len(kind).checked_sub(index + 1)?,
+    };
+    if kind == ElementKind::SortedSet { elements.nth_by_score(index) } else { elements.nth(kind, index) }
+}

@@ -1,0 +1,200 @@
+//! Lists behave like a reference model under any mix of writers, and their row count stays small.
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+
+use super::*;
+
+const LIST: ElementKind = ElementKind::List;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Push(End),
+    Insert(usize),
+    Set(usize),
+    Remove(usize),
+    /// Commits the changes and starts a new command.
+    Commit,
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let step = prop_oneof![
+        3 => prop_oneof![Just(Step::Push(End::Left)), Just(Step::Push(End::Right))],
+        3 => any::<usize>().prop_map(Step::Insert),
+        3 => Just(Step::Insert(3)),
+        1 => any::<usize>().prop_map(Step::Set),
+        2 => any::<usize>().prop_map(Step::Remove),
+        1 => Just(Step::Commit),
+    ];
+    prop::collection::vec(step, 0..400)
+}
+
+/// A write set on `elements` for `actor` at time `now`.
+fn write_set(elements: Elements, now: u64, actor: u64) -> KeyWriteSet {
+    let env = CommandEnv { now: UnixMillis(now), actor, random_seed: 0 };
+    KeyWriteSet::new(elements, None, env)
+}
+
+/// Applies the write set to `elements`, and returns the number of rows written.
+fn commit(write_set: KeyWriteSet, elements: &mut Elements, clock: u64) -> usize {
+    let patch = write_set.into_patch().into_bytes();
+    let rows = Patch::read(&patch, Version::ZERO).unwrap();
+    for row in &rows {
+        elements.put(row.id, Version { hlc: Hlc(clock), node: 1 }, row.content);
+    }
+    rows.len()
+}
+
+fn values(write_set: &KeyWriteSet) -> Vec<Vec<u8>> {
+    write_set.iter(LIST, 0).map(|element| element.value().to_vec()).collect()
+}
+
+proptest! {
+    #[test]
+    fn a_list_behaves_like_a_vec(steps in steps(), actors: [u64; 2], ms_per_command in 0u64..3) {
+        let (mut elements, mut clock, mut model) = (Elements::default(), 1, Vec::<Vec<u8>>::new());
+        let mut list = write_set(Elements::default(), 1_000, actors[0]);
+        for (number, step) in steps.into_iter().enumerate() {
+            let value = number.to_string().into_bytes();
+            match step {
+                Step::Push(end) => {
+                    list.push(end, &value);
+                    model.insert(if end == End::Left { 0 } else { model.len() }, value);
+                }
+                Step::Insert(index) => {
+                    let index = index % (model.len() + 1);
+                    list.insert(index, &value);
+                    model.insert(index, value);
+                }
+                Step::Set(index) if !model.is_empty() => {
+                    let index = index % model.len();
+                    assert!(list.set(index, &value));
+                    model[index] = value;
+                }
+                Step::Remove(index) if !model.is_empty() => {
+                    let index = index % model.len();
+                    let id = list.iter(LIST, index).next().unwrap().id;
+                    assert!(list.remove_by_id(id) && !list.remove_by_id(id));
+                    model.remove(index);
+                }
+                Step::Set(_) | Step::Remove(_) => assert!(!list.set(0, &value)),
+                Step::Commit => {
+                    commit(list, &mut elements, clock);
+                    clock += 1;
+                    let actor = actors[usize::from(clock % 2 == 0)];
+                    list = write_set(elements.clone(), 1_000 + clock * ms_per_command, actor);
+                }
+            }
+            assert_eq!((values(&list), list.len(LIST)), (model.clone(), model.len()));
+        }
+        assert!(list.iter_back(LIST).map(Element::value).eq(model.iter().rev()));
+        commit(list, &mut elements, clock);
+        assert_eq!(values(&write_set(elements, 0, 0)), model);
+    }
+}
+
+proptest! {
+    /// Two nodes act as a list's primary, either alternately or concurrently during a network partition.
+    #[test]
+    fn a_pushed_element_remains_until_it_is_popped(
+        steps in prop::collection::vec((0usize..2, 0u8..7, any::<bool>()), 0..200), ms_per_command in 0u64..3
+    ) {
+        let mut sides = [Elements::default(), Elements::default()];
+        let (mut log, mut pushed, mut popped) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        for (number, (side, step, is_left)) in (1u64..).zip(steps) {
+            let end = if is_left { End::Left } else { End::Right };
+            let mut list = write_set(sides[side].clone(), 1_000 + number * ms_per_command, 70 + side as u64);
+            match step {
+                0..3 => {
+                    list.push(end, &number.to_be_bytes());
+                    pushed.insert(number.to_be_bytes().to_vec());
+                }
+                3..6 => {
+                    let next = if is_left { list.iter(LIST, 0).next() } else { list.iter_back(LIST).next() };
+                    let Some((id, value)) = next.map(|next| (next.id, next.value().to_vec())) else { continue };
+                    list.remove_by_id(id);
+                    popped.insert(value);
+                }
+                _ => {
+                    // The nodes exchange their rows and merge them by element ID.
+                    let all = sides.clone();
+                    for (side, other) in [(0, 1), (1, 0)] {
+                        for (id, version, content) in all[other].rows() {
+                            sides[side].put(id, version, content);
+                        }
+                    }
+                    prop_assert_eq!(sides[0].digest(), sides[1].digest());
+                    continue;
+                }
+            }
+            let patch = list.into_patch().into_bytes();
+            let version = Version { hlc: Hlc(number), node: side as u64 };
+            for row in Patch::read(&patch, version).unwrap() {
+                sides[side].put(row.id, version, row.content);
+            }
+            log.push((version, patch));
+        }
+        // Applying all rows gives the same state in any order.
+        let replayed = log.iter().rev().fold(Elements::default(), |mut elements, (version, patch)| {
+            for row in Patch::read(patch, *version).unwrap().into_iter().rev() {
+                elements.put(row.id, *version, row.content);
+            }
+            elements
+        });
+        let remaining: BTreeSet<Vec<u8>> = replayed.iter(LIST, 0).map(|element| element.value().to_vec()).collect();
+        prop_assert_eq!(remaining, pushed.difference(&popped).cloned().collect::<BTreeSet<_>>());
+        for side in &sides {
+            let mut merged = replayed.clone();
+            for (id, version, content) in side.rows() {
+                merged.put(id, version, content);
+            }
+            prop_assert_eq!(merged.digest(), replayed.digest());
+        }
+    }
+}
+
+#[test]
+fn a_queue_that_has_run_for_a_year_has_no_more_rows_than_elements() {
+    const STEPS: u64 = 365 * 24 * 60;
+    const STEP_MS: u64 = 60_000;
+    for (push, pop) in [(End::Left, End::Right), (End::Right, End::Left), (End::Left, End::Left)] {
+        let mut elements = Elements::default();
+        for number in 0..STEPS {
+            // Bursts within one millisecond, separated by long pauses.
+            let now = number / 1_000 * 1_000 * STEP_MS;
+            let mut list = write_set(elements.clone(), now, 7);
+            if number % 20 < 10 {
+                list.push(push, b"job");
+            } else {
+                let next =
+                    if pop == End::Left { list.iter(LIST, 0).next() } else { list.iter_back(LIST).next() };
+                let id = next.unwrap().id;
+                list.remove_by_id(id);
+            }
+            commit(list, &mut elements, number + 1);
+            assert!(elements.rows().count() <= 12, "{push:?} {pop:?} {number}");
+        }
+    }
+}
+
+#[test]
+fn repeated_inserts_at_one_position_relabel_few_elements() {
+    for (name, actor, step) in [("before", 1, 1), ("after", u64::MAX, 0), ("between", 1 << 40, 2)] {
+        let (mut elements, mut rows, mut index) = (Elements::default(), 0, 50);
+        let mut list = write_set(Elements::default(), 1_000, actor);
+        (0..100).for_each(|_| list.push(End::Right, b"old"));
+        commit(list, &mut elements, 1);
+        let mut model = values(&write_set(elements.clone(), 0, 0));
+        for number in 0..5_000u32 {
+            let value = number.to_string().into_bytes();
+            let mut list = write_set(elements.clone(), 1_000, actor);
+            list.insert(index, &value);
+            model.insert(index, value);
+            rows += commit(list, &mut elements, 2 + u64::from(number));
+            index += if step == 2 { (number % 2) as usize } else { step };
+        }
+        assert_eq!(values(&write_set(elements, 0, 0)), model, "{name}");
+        assert!(rows < 5_000 * 20, "{name}: {rows} rows");
+    }
+}

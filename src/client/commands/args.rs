@@ -1,0 +1,100 @@
+//! Small words shared by the immediate commands: options, what may be shown back.
+
+use std::borrow::Cow;
+
+use gyre_cluster::level::Consistency;
+use gyre_protocol::Reply;
+
+use crate::client::commands::CommandError;
+
+/// Bytes of a client's text that an error repeats, as in Redis.
+pub const ECHO_BYTES_MAX: usize = 128;
+
+/// Whether `argument` is `keyword`, whatever the case of its letters.
+pub fn is(argument: &[u8], keyword: &str) -> bool {
+    argument.eq_ignore_ascii_case(keyword.as_bytes())
+}
+
+/// `ON` or `OFF`, `YES` or `NO`: whichever pair the caller names.
+pub fn parse_switch(argument: &[u8], yes: &str, no: &str) -> Result<bool, CommandError> {
+    match () {
+        () if is(argument, yes) => Ok(true),
+        () if is(argument, no) => Ok(false),
+        () => Err(CommandError::SYNTAX),
+    }
+}
+
+/// The level that `name` names, in any case.
+pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
+    [Consistency::One, Consistency::Quorum, Consistency::All]
+        .into_iter()
+        .find(|level| is(name, level.name()))
+        .ok_or_else(|| {
+            text_error(format!("ERR unknown consistency level '{}', use ONE, QUORUM or ALL", printable(name)))
+        })
+}
+
+/// A count or a time as an integer reply; none is so large that it would be cut.
+pub fn number(value: u64) -> Reply {
+    Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// `argument` for use in an error message: truncated, and with invalid UTF-8 replaced.
+pub fn printable(argument: &[u8]) -> String {
+    printable_prefix(argument, ECHO_BYTES_MAX)
+}
+
+/// The first `bytes_max` bytes of `argument`, as [`printable`]: up to a NUL, since Redis prints C strings.
+pub fn printable_prefix(argument: &[u8], bytes_max: usize) -> String {
+    let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
+    String::from_utf8_lossy(text.get(..bytes_max).unwrap_or(text)).into_owned()
+}
+
+/// An error whose text is built at run time; `text` begins with its code.
+pub fn text_error(text: String) -> CommandError {
+    CommandError::Text(Cow::Owned(text))
+}
+
+/// The error of a subcommand that takes an option, but not so many.
+pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
+    let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
+    text_error(format!(
+        "ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."
+    ))
+}
+
+/// The longest name, library name or library version of a client. Logs and `CLIENT LIST` repeat them.
+const CLIENT_NAME_BYTES_MAX: usize = 4 << 10;
+
+/// Checks the length of a client's name, library name or library version.
+pub fn check_client_name_length(name: &[u8]) -> Result<(), CommandError> {
+    if name.len() > CLIENT_NAME_BYTES_MAX {
+        return Err(CommandError::text(
+            "ERR client name or library info is too long: the limit is 4096 bytes",
+        ));
+    }
+    Ok(())
+}
+
+/// Whether `text` may be a client's name or library: printable ASCII without spaces. Empty counts as printable.
+pub fn is_printable_word(text: &[u8]) -> bool {
+    text.iter().all(u8::is_ascii_graphic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_are_case_insensitive() {
+        assert_eq!(parse_switch(b"oN", "on", "off"), Ok(true));
+        assert_eq!(parse_switch(b"OFF", "on", "off"), Ok(false));
+        assert_eq!(parse_switch(b"maybe", "on", "off"), Err(CommandError::SYNTAX));
+    }
+
+    #[test]
+    fn an_argument_in_an_error_message_is_truncated() {
+        assert_eq!(printable(&[b'a'; 500]).len(), ECHO_BYTES_MAX);
+        assert_eq!(printable(b"\xff\0x"), "\u{fffd}");
+    }
+}

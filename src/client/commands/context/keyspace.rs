@@ -1,0 +1,72 @@
+//! Reads that span many keys: scans and key counts.
+
+use gyre_cluster::coordinator::ReadMode;
+use gyre_cluster::level::Level;
+use gyre_cluster::outcome::Outcome;
+use gyre_storage::{KeyCount, KeyRef, KeysPage, LiveKey, SlotSet};
+
+use super::{CommandContext, unexpected};
+use crate::client::commands::args::number;
+use crate::client::commands::gather::gather;
+use crate::client::commands::{CommandError, CommandResult};
+
+impl CommandContext {
+    /// One page of the keys of database `db` from ring position prefix `from` (0 to 2^32) on, at the read level,
+    /// at most about `keys_max` of them: a page ends between two positions, never within one. A page may be empty
+    /// and yet not be the last.
+    pub async fn scan(&self, db: u8, from: u64, end: u64, keys_max: usize) -> Result<KeysPage, CommandError> {
+        let outcome = self.worker.execute(|core, shell, now, tag| {
+            core.scan(shell, now, tag, db, from, end, keys_max, self.levels.read_level());
+        });
+        match outcome.await {
+            Outcome::Scanned { mut keys, unresolved, next } => {
+                if !unresolved.is_empty() {
+                    keys.extend(
+                        gather(unresolved, |name| self.live_key(db, name)).await?.into_iter().flatten(),
+                    );
+                    keys.sort_by_cached_key(|key| KeyRef::new(db, &key.name).prefix());
+                }
+                let mut page = KeysPage { keys, next };
+                if let Some(transaction) = &self.transaction {
+                    transaction.write_set.borrow().overlay_page(db, from..end, &mut page, self.now());
+                }
+                Ok(page)
+            }
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// The scan entry of a key, if it exists. Like a scan, this never reads from fallback replicas.
+    async fn live_key(&self, db: u8, name: Vec<u8>) -> Result<Option<LiveKey>, CommandError> {
+        let level = Level::strict(self.levels.read);
+        let (record, now) = (
+            self.read_projection(KeyRef::new(db, &name), (ReadMode::Record, level), || Some(Vec::new()))
+                .await?,
+            self.now(),
+        );
+        Ok(record.is_live(now).then(|| LiveKey {
+            name,
+            digest: record.digest(),
+            expiry: record.expiry(now),
+            kind: record.kind(now),
+        }))
+    }
+
+    /// How many live keys `slots` have, by database number, asking one replica of each. Further databases have none.
+    pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
+        match self.worker.execute(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
+            Outcome::Counted(counts) => Ok(counts),
+            other => Err(unexpected(other)),
+        }
+    }
+
+    /// How many live keys the connection's database has in `slots`.
+    pub async fn count_in_db(&self, slots: &SlotSet) -> CommandResult {
+        let counts = self.count(slots).await?;
+        let keys = counts.get(usize::from(self.db())).map_or(0, |count| count.keys);
+        let growth = self.transaction.as_ref().map_or(0, |transaction| {
+            transaction.write_set.borrow().key_count_delta(self.db(), slots, self.now())
+        });
+        Ok(number(keys.saturating_add_signed(growth)))
+    }
+}

@@ -1,0 +1,51 @@
+//! `GYRE HOTKEYS`: which keys the clients of this node ask for most.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use gyre_cluster::coordinator::HotKey;
+use gyre_protocol::Reply;
+
+use crate::client::commands::args::number;
+use crate::client::commands::gather::gather;
+use crate::client::commands::options::integer;
+use crate::client::commands::value::size_of;
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+
+/// The default and the maximum number of keys in the reply.
+const COUNT_DEFAULT: i64 = 16;
+const COUNT_MAX: i64 = 128;
+
+/// `GYRE HOTKEYS [count]`: a map for each key, the hottest first.
+pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let count = if args.len() > 2 { integer(args.get(2))? } else { COUNT_DEFAULT };
+    let count = usize::try_from(count.clamp(0, COUNT_MAX)).unwrap_or_default();
+    let keys = hottest(cx, count).await;
+    let entries = gather(keys, |((db, key), (reads, writes))| async move {
+        let record = cx.read(db, &key).await?;
+        Ok::<_, CommandError>(Reply::map([
+            ("key", Reply::Bulk(key)),
+            ("db", Reply::Integer(db.into())),
+            ("reads-per-second", number(reads)),
+            ("writes-per-second", number(writes)),
+            ("bytes", Reply::count(size_of(&record, cx.now()))),
+        ]))
+    });
+    Ok(Reply::Array(entries.await?))
+}
+
+/// So many keys with their databases, and their reads and writes in a second; the hottest first.
+pub async fn hottest(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
+    let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
+    // What the cluster keeps for itself, such as its users, is in databases beyond.
+    let databases = cx.node().config.load().databases;
+    let client_keys = cx.hot_keys().await.into_iter().filter(|hot_key| usize::from(hot_key.db) < databases);
+    for HotKey { db, key, reads, writes } in client_keys {
+        let sum = keys.entry((db, key)).or_default();
+        (sum.0, sum.1) = (sum.0 + reads, sum.1 + writes);
+    }
+    let mut keys: Vec<_> = keys.into_iter().collect();
+    keys.sort_by_key(|(_, (reads, writes))| Reverse(reads + writes));
+    keys.truncate(count);
+    keys
+}

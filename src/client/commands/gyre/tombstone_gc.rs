@@ -1,0 +1,33 @@
+//! What `GYRE STATUS` tells of purging.
+
+use gyre_cluster::node::NodeId;
+use gyre_protocol::Reply;
+use gyre_storage::Hlc;
+
+use crate::client::commands::args::number;
+use crate::worker::node::Node;
+
+/// The age of the oldest GC watermark of this node's slots, in seconds; `None` while some slot has none.
+pub fn gc_watermark_age_seconds(node: &Node) -> Option<u64> {
+    let oldest = node.control.load().gc.oldest_watermark;
+    let age_ms = node.now().wall.0.saturating_sub(oldest.millis());
+    (oldest > Hlc::ZERO).then_some(age_ms / 1_000)
+}
+
+/// The age of the GC watermark, the nodes that block tombstone GC, the keys purged since the start, and the
+/// grace period.
+pub fn status_fields(node: &Node) -> [(&'static str, Reply); 4] {
+    let control = node.control.load();
+    let status = &control.gc;
+    let topology = node.topology.load();
+    let name = |id: &NodeId| {
+        let member = (**topology).as_ref().and_then(|topology| topology.members.get(id));
+        Reply::text(member.map_or_else(|| id.to_string(), |member| member.client_addr.to_string()))
+    };
+    [
+        ("gc-watermark-age-seconds", gc_watermark_age_seconds(node).map_or(Reply::Null, number)),
+        ("gc-blocked-by", Reply::Array(status.blocked_by().iter().map(name).collect())),
+        ("purged-keys", number(status.keys)),
+        ("tombstone-grace-seconds", number(node.config.load().tombstone_grace_seconds())),
+    ]
+}

@@ -1,0 +1,162 @@
+//! Reading ahead for SCAN.
+//!
+//! A page of ten keys costs about as much as one of a thousand, especially on several nodes. A scan therefore
+//! reads ahead, and caches the remainder for the following calls. A remainder belongs to one iteration, whose
+//! cursor identifies it: a key that has existed since that iteration began also existed when the remainder
+//! was read, which is all that SCAN promises. If the remainder of a cursor was evicted, or is on another
+//! node, the keys are read again.
+
+use std::collections::VecDeque;
+
+use gyre_cluster::level::Level;
+use gyre_storage::{KeyRef, KeysPage, LiveKey};
+use parking_lot::Mutex;
+
+/// How many keys a scan reads at least.
+pub const READ_AHEAD_KEYS: usize = 1_000;
+/// For how many scans something is kept.
+const REMAINDERS_MAX: usize = 32;
+/// What takes more than this is not kept.
+const REMAINDER_BYTES_MAX: usize = 1 << 20;
+/// Bits of a cursor that are the position prefix to go on from. The name of what is kept stands above them: 21 bits, so that
+/// languages whose numbers are floating can hold it.
+const POSITION_BITS: u32 = 32;
+const REMAINDER_IDS: u64 = 1 << 21;
+
+/// What a page is of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScanSpec {
+    pub db: u8,
+    /// Where the scan ends.
+    pub end: u64,
+    /// At which level it reads.
+    pub level: Level,
+}
+
+/// The rest of a page.
+struct Remainder {
+    cursor: u64,
+    scan: ScanSpec,
+    keys: VecDeque<LiveKey>,
+    next: Option<u64>,
+}
+
+/// What was read ahead on this node.
+#[derive(Default)]
+pub struct ReadAheadCache(Mutex<VecDeque<Remainder>>);
+
+/// The position prefix to go on from.
+pub fn position_of(cursor: u64) -> u64 {
+    cursor & ((1 << POSITION_BITS) - 1)
+}
+
+impl ReadAheadCache {
+    /// The next `keys_max` keys, about, of the scan that has `cursor`, and its next cursor; 0 at the end. `None` if nothing is
+    /// kept for it.
+    pub fn take(&self, scan: ScanSpec, cursor: u64, keys_max: usize) -> Option<(Vec<LiveKey>, u64)> {
+        let remainder = {
+            let mut all = self.0.lock();
+            let at = all.iter().position(|remainder| remainder.cursor == cursor && remainder.scan == scan)?;
+            all.remove(at)?
+        };
+        Some(self.split(scan, remainder.keys, remainder.next, keys_max))
+    }
+
+    /// The first `keys_max` keys, about, of a page that was read, and the cursor that the rest is kept for.
+    pub fn split_page(&self, scan: ScanSpec, page: KeysPage, keys_max: usize) -> (Vec<LiveKey>, u64) {
+        self.split(scan, page.keys.into(), page.next, keys_max)
+    }
+
+    fn split(
+        &self,
+        scan: ScanSpec,
+        mut keys: VecDeque<LiveKey>,
+        next: Option<u64>,
+        keys_max: usize,
+    ) -> (Vec<LiveKey>, u64) {
+        let mut taken: Vec<LiveKey> = keys.drain(..keys_max.min(keys.len())).collect();
+        // A cursor is a position, so that keys of one position go together.
+        while let (Some(last), Some(following)) = (taken.last(), keys.front())
+            && prefix_of(last) == prefix_of(following)
+        {
+            taken.extend(keys.pop_front());
+        }
+        let Some(position) = keys.front().map(prefix_of) else { return (taken, next.unwrap_or(0)) };
+        let bytes: usize = keys.iter().map(|key| key.name.len() + size_of::<LiveKey>()).sum();
+        if bytes > REMAINDER_BYTES_MAX {
+            return (taken, position);
+        }
+        let cursor = rand::random_range(1..REMAINDER_IDS) << POSITION_BITS | position;
+        let mut all = self.0.lock();
+        all.truncate(REMAINDERS_MAX - 1);
+        all.push_front(Remainder { cursor, scan, keys, next });
+        (taken, cursor)
+    }
+}
+
+fn prefix_of(key: &LiveKey) -> u64 {
+    u64::from(KeyRef::new(0, &key.name).prefix())
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_cluster::level::Consistency;
+
+    use super::*;
+
+    const SCAN: ScanSpec = ScanSpec { db: 0, end: 1 << 32, level: Level::strict(Consistency::One) };
+
+    fn page_of(keys: u64, next: Option<u64>) -> KeysPage {
+        let name = |number: u64| number.to_string().into_bytes();
+        let mut keys: Vec<LiveKey> =
+            (0..keys).map(|key| LiveKey { name: name(key), digest: key, expiry: None, kind: None }).collect();
+        keys.sort_by_key(prefix_of);
+        KeysPage { keys, next }
+    }
+
+    #[test]
+    fn the_pages_of_a_scan_return_every_key() {
+        let (cache, whole) = (ReadAheadCache::default(), page_of(100, None));
+        let (mut found, mut cursor) = cache.split_page(SCAN, whole.clone(), 7);
+        let mut pages = 1;
+        while cursor != 0 {
+            assert!(cursor < 1 << 53 && position_of(cursor) == prefix_of(&whole.keys[found.len()]));
+            let (keys, next) = cache.take(SCAN, cursor, 7).unwrap();
+            assert!(cache.take(SCAN, cursor, 7).is_none(), "a reused cursor is not served from the cache");
+            found.extend(keys);
+            cursor = next;
+            pages += 1;
+        }
+        assert_eq!((found, pages), (whole.keys, 15));
+    }
+
+    #[test]
+    fn a_remainder_serves_only_its_own_scan() {
+        let cache = ReadAheadCache::default();
+        let (_, cursor) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);
+        let (_, other) = cache.split_page(SCAN, page_of(20, Some(1 << 31)), 5);
+        assert_eq!(position_of(cursor), position_of(other));
+        assert_ne!(cursor, other);
+        assert!(cache.take(SCAN, position_of(cursor), 5).is_none());
+        assert!(cache.take(ScanSpec { db: 1, ..SCAN }, cursor, 5).is_none());
+        assert!(cache.take(ScanSpec { level: Level::strict(Consistency::All), ..SCAN }, cursor, 5).is_none());
+        assert_eq!(
+            cache.take(SCAN, cursor, 50).unwrap().1,
+            1 << 31,
+            "the scan continues where the page ended"
+        );
+    }
+
+    #[test]
+    fn the_cache_is_bounded() {
+        let cache = ReadAheadCache::default();
+        let cursors: Vec<u64> =
+            (0..=REMAINDERS_MAX).map(|_| cache.split_page(SCAN, page_of(9, None), 1).1).collect();
+        assert!(cache.take(SCAN, cursors[0], 1).is_none());
+        assert!(cache.take(SCAN, cursors[1], 1).is_some());
+        let mut large = page_of(3, None);
+        large.keys[2].name = vec![b'x'; REMAINDER_BYTES_MAX];
+        let (_, cursor) = cache.split_page(SCAN, large, 1);
+        assert_eq!(cursor, position_of(cursor));
+    }
+}

@@ -1,0 +1,79 @@
+//! Where a worker keeps its connections: a place is a part of the tags of a connection's operations.
+//!
+//! An outcome may arrive after its connection has closed and another one has reused the index. Sequence
+//! numbers therefore continue from one connection to the next, so that a late outcome never matches a newer
+//! command.
+
+use std::rc::Rc;
+
+use slab::Slab;
+
+/// Things by place, each with the number that the next occupant of its place begins with.
+pub struct ConnectionTable<T> {
+    entries: Slab<Rc<T>>,
+    first_sequences: Vec<u32>,
+}
+
+impl<T> Default for ConnectionTable<T> {
+    fn default() -> Self {
+        ConnectionTable { entries: Slab::new(), first_sequences: Vec::new() }
+    }
+}
+
+impl<T> ConnectionTable<T> {
+    /// Gives a place to what `build` makes of it and of the first number to be used there.
+    pub fn add(&mut self, build: impl FnOnce(u32, u32) -> T) -> Rc<T> {
+        let entry = self.entries.vacant_entry();
+        let index = entry.key();
+        if index >= self.first_sequences.len() {
+            self.first_sequences.resize(index + 1, 0);
+        }
+        let first = self.first_sequences.get(index).copied().unwrap_or_default();
+        Rc::clone(entry.insert(Rc::new(build(u32::try_from(index).unwrap_or(u32::MAX), first))))
+    }
+
+    pub fn get(&self, index: u32) -> Option<Rc<T>> {
+        self.entries.get(index as usize).map(Rc::clone)
+    }
+
+    /// Frees `index` if `value` has it, whose last number was the one before `next`.
+    pub fn remove(&mut self, index: u32, value: &T, next: u32) {
+        let index = index as usize;
+        if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, value)) {
+            self.entries.remove(index);
+            if let Some(first) = self.first_sequences.get_mut(index) {
+                *first = next;
+            }
+        }
+    }
+
+    /// All of them.
+    pub fn all(&self) -> Vec<Rc<T>> {
+        self.entries.iter().map(|(_, value)| Rc::clone(value)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_index_is_freed_only_by_its_current_entry() {
+        let mut table = ConnectionTable::default();
+        let first = table.add(|index, _| (index, "first"));
+        table.remove(0, &first, 7);
+        let second = table.add(|index, _| (index, "second"));
+        assert_eq!(second.0, 0, "the second entry reuses the index of the first");
+        table.remove(0, &first, 9);
+        assert!(table.get(0).is_some_and(|current| Rc::ptr_eq(&current, &second)));
+    }
+
+    #[test]
+    fn sequence_numbers_continue_when_an_index_is_reused() {
+        let mut table = ConnectionTable::default();
+        let first = table.add(|_, sequence| sequence);
+        let second = table.add(|_, sequence| sequence);
+        table.remove(0, &first, 300);
+        assert_eq!((*first, *second, *table.add(|_, sequence| sequence)), (0, 0, 300));
+    }
+}

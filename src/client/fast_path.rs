@@ -1,0 +1,121 @@
+//! The commands that servers are measured by, in their plain form: they go straight to the coordinator, without a task and
+//! without a copy of their arguments. `None`: the request is not in that form, or has an error; then it runs as a task.
+
+use gyre_cluster::coordinator::ReadMode;
+use gyre_cluster::rmw::Rmw;
+use gyre_protocol::Args;
+use gyre_storage::{KeyRef, UnixMillis, parse_integer};
+
+use crate::client::commands::options::{self, ExpiryChange, SetCondition};
+use crate::client::pipeline::Access;
+use crate::client::render::ReplyShape;
+use crate::client::session::{Dispatch, Session};
+use crate::client::table::Command;
+use crate::worker::Tick;
+use crate::worker::shell::LocalReadResult;
+
+/// A request at the front of a session, which may begin now or must wait.
+pub struct FastPathRequest<'r, 't> {
+    pub session: &'r mut Session,
+    pub command: &'static Command,
+    pub args: Args<'r>,
+    pub tick: &'r mut Tick<'t>,
+}
+
+/// `GET key`.
+pub fn get(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    let key = KeyRef::new(session.settings.db, args.arg(1));
+    if !session.pipeline.may_start(key.hash64(), Access::Read) {
+        return Some(Dispatch::Blocked);
+    }
+    let sequence = session.begin(command, key.hash64(), Access::Read, ReplyShape::Value, tick);
+    tick.shell.last_read = LocalReadResult::Nothing;
+    let (tag, level) = (session.tag(sequence), session.settings.levels.read_level());
+    tick.core.read(tick.shell, tick.now, tag, key, ReadMode::Record, level);
+    match tick.shell.last_read {
+        LocalReadResult::Nothing => {}
+        LocalReadResult::Bytes(bytes) => session.pipeline.expect(bytes),
+        LocalReadResult::OnDisk => session.pipeline.expect_long(),
+    }
+    Some(Dispatch::Started)
+}
+
+/// `SET key value`, also with an expiry, but without what must look at the key first.
+pub fn set(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    let expiry = blind_set_expiry(args, tick.now.wall)?;
+    let key = KeyRef::new(session.settings.db, args.arg(1));
+    if !session.pipeline.may_start(key.hash64(), Access::BlindWrite) {
+        return Some(Dispatch::Blocked);
+    }
+    let sequence = session.begin(command, key.hash64(), Access::BlindWrite, ReplyShape::Ok, tick);
+    let (tag, level) = (session.tag(sequence), session.settings.levels.write_level());
+    // A time that has passed deletes, as in Redis.
+    let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|at| at > tick.now.wall));
+    tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level);
+    Some(Dispatch::Started)
+}
+
+/// `INCR key`.
+pub fn incr(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    Some(request.add(1))
+}
+
+/// `DECR key`.
+pub fn decr(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    Some(request.add(-1))
+}
+
+/// `INCRBY key increment`.
+pub fn incrby(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    let delta = parse_integer(request.args.arg(2))?;
+    Some(request.add(delta))
+}
+
+/// `DECRBY key decrement`.
+pub fn decrby(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    let delta = parse_integer(request.args.arg(2))?.checked_neg()?;
+    Some(request.add(delta))
+}
+
+/// `DEL key`, `UNLINK key`: of one key.
+pub fn del(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
+    (request.args.len() == 2).then(|| request.rmw(Access::Rmw, &Rmw::Delete))
+}
+
+impl FastPathRequest<'_, '_> {
+    fn add(self, delta: i64) -> Dispatch {
+        self.rmw(Access::Add, &Rmw::Add { delta })
+    }
+
+    /// A read-modify-write of the key that answers an integer.
+    fn rmw(self, access: Access, rmw: &Rmw<'_>) -> Dispatch {
+        let FastPathRequest { session, command, args, tick } = self;
+        let key = KeyRef::new(session.settings.db, args.arg(1));
+        if !session.pipeline.may_start(key.hash64(), access) {
+            return Dispatch::Blocked;
+        }
+        let sequence = session.begin(command, key.hash64(), access, ReplyShape::Integer, tick);
+        tick.core.read_modify_write(
+            tick.shell,
+            tick.now,
+            session.tag(sequence),
+            key,
+            rmw,
+            session.settings.levels,
+        );
+        Dispatch::Started
+    }
+}
+
+/// The expiry of a SET that need not read first; `None` if it must, or is malformed.
+fn blind_set_expiry(args: Args<'_>, now: UnixMillis) -> Option<Option<UnixMillis>> {
+    if args.len() == 3 {
+        return Some(None);
+    }
+    let options = options::parse_set(args.from(3).iter(), now).ok()?;
+    match (options.condition, options.expiry, options.get) {
+        (SetCondition::Always, ExpiryChange::Clear, false) => Some(None),
+        (SetCondition::Always, ExpiryChange::At(at), false) => Some(Some(at)),
+        _ => None,
+    }
+}

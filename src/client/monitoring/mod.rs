@@ -1,0 +1,105 @@
+//! The whole cluster, seen from any node: its [`overview`], made of a [`report`] of each node; `GYRE ALL`; [`monitor`].
+//!
+//! The node that receives the request queries all others over the existing peer links. Data is collected only on demand.
+
+pub mod monitor;
+pub mod overview;
+pub mod report;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use gyre_cluster::topology::Member;
+use gyre_protocol::{Args, Reply, Resp, Writer};
+
+use crate::client::acl::{CommandOrigin, Denial};
+use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
+use crate::client::connections::Connections;
+use crate::client::{rpc, table, transaction_request};
+use crate::worker::Worker;
+
+/// Begins every question of this module to another node. One of the next three follows.
+pub const MONITORING_RPC: &[u8] = b"see";
+const REPORT_REQUEST: &[u8] = b"report";
+/// Followed by the protocol of the reply, and a command.
+const COMMAND_REQUEST: &[u8] = b"command";
+/// Followed by the name of a monitor.
+const LINES_REQUEST: &[u8] = b"lines";
+
+/// How long a node is waited for.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// `GYRE ALL command …`: the address of each node, and what it answers.
+pub async fn run_on_all_nodes(cx: &CommandContext, args: &Arguments) -> CommandResult {
+    let inner_args = args.args().from(2);
+    let name = match table::resolve(inner_args) {
+        Ok(command) => command.name,
+        Err(error) => return Ok(error),
+    };
+    if !matches!(name.split_once('|'), Some(("slowlog" | "latency", _) | ("client", "list") | ("acl", "log")))
+    {
+        return Err(CommandError::text("ERR GYRE ALL takes only SLOWLOG, LATENCY, CLIENT LIST or ACL LOG"));
+    }
+    cx.authorize(CommandOrigin::TopLevel, inner_args).map_err(Denial::into_error)?;
+    let resp =
+        if cx.with_immediate_context(|cx| cx.settings.resp) == Some(Resp::Three) { b"3" } else { b"2" };
+    let request: Vec<&[u8]> =
+        [MONITORING_RPC, COMMAND_REQUEST, resp].into_iter().chain(args.from(2)).collect();
+    let responses = query_all_nodes(cx, &request).await.into_iter().map(|(member, response)| {
+        (Reply::text(member.client_addr.to_string()), response.map_or(Reply::Null, Reply::Raw))
+    });
+    Ok(Reply::Map(responses.collect()))
+}
+
+/// All members in the order of their addresses, this node among them, and what each answers in time.
+async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member, Option<Vec<u8>>)> {
+    let local_node = cx.node();
+    let mut members = match (**local_node.topology.load()).as_ref() {
+        Some(topology) => topology.current_members().cloned().collect(),
+        None => vec![local_node.member()],
+    };
+    members.sort_by_cached_key(|member| member.client_addr.to_string());
+    let query = async |member: Member| {
+        let response = if member.id == local_node.id {
+            let request: Arguments = request.iter().collect();
+            Some(handle_request(cx.worker(), cx.connections(), request.args()).await)
+        } else if local_node.peers.is_up(member.id) {
+            let response = rpc::call(cx.worker(), member.id, request, []);
+            tokio::time::timeout(RESPONSE_TIMEOUT, response).await.ok().flatten()
+        } else {
+            None
+        };
+        (member, response.filter(|response| !response.is_empty()))
+    };
+    join_all(members.into_iter().map(query)).await
+}
+
+/// What this node answers to [`query_all_nodes`]: nothing, if it does not know the question.
+pub async fn handle_request(
+    worker: &Rc<Worker>,
+    connections: &Rc<Connections>,
+    request: Args<'_>,
+) -> Vec<u8> {
+    let cx = CommandContext::without_connection(
+        Rc::clone(worker),
+        Rc::clone(connections),
+        0,
+        worker.config().levels(),
+    );
+    match request.arg(1) {
+        REPORT_REQUEST => serde_json::to_vec(&report::NodeReport::collect(&cx).await).unwrap_or_default(),
+        LINES_REQUEST => cx.shared().monitors.take(request.arg(2), cx.node()),
+        COMMAND_REQUEST => {
+            let resp = if request.arg(2) == b"3" { Resp::Three } else { Resp::Two };
+            let (command, mut out) = (request.from(3).to_owned(), Vec::new());
+            let reply = match table::resolve(command.args()) {
+                Ok(resolved) => transaction_request::run_command(&cx, resolved, &command).await,
+                Err(error) => error,
+            };
+            reply.write(&mut Writer::new(&mut out, resp));
+            out
+        }
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,192 @@
+//! `MONITOR`: what the clients of all nodes send.
+//!
+//! A monitor polls every node for new lines, and a node buffers lines for each monitor that has polled recently. No
+//! registration is therefore needed when nodes or monitors come and go. Pub/sub is not used, because any client that may
+//! subscribe to `*` could then read the commands.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use gyre_cluster::time::MonoMicros;
+use gyre_protocol::{Args, Reply};
+use parking_lot::Mutex;
+
+use super::{LINES_REQUEST, MONITORING_RPC, query_all_nodes};
+use crate::client::access::AuthState;
+use crate::client::acl::CommandOrigin;
+use crate::client::commands::{Arguments, CommandContext, CommandResult};
+use crate::client::session::{Dispatch, Session};
+use crate::client::{slowlog, table};
+use crate::worker::Tick;
+use crate::worker::node::{Node, wall_us};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A monitor that has not fetched for so long is gone. It may have waited for another node meanwhile.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// With so much waiting for a monitor further commands are only counted.
+const BUFFER_BYTES_MAX: usize = 1 << 20;
+
+/// The monitors that fetch from this node, by name.
+#[derive(Default)]
+pub struct Monitors {
+    /// All that a command looks at while there are none.
+    is_active: AtomicBool,
+    buffers: Mutex<HashMap<Vec<u8>, MonitorBuffer>>,
+}
+
+#[derive(Default)]
+struct MonitorBuffer {
+    last_poll: MonoMicros,
+    lines: Vec<u8>,
+    dropped: u64,
+}
+
+impl Monitors {
+    /// The lines since monitor `monitor_id` has fetched last, as they are sent to it.
+    pub(super) fn take(&self, monitor_id: &[u8], node: &Node) -> Vec<u8> {
+        let MonitorBuffer { mut lines, dropped, .. } = self.swap_buffer(monitor_id, node.now().mono);
+        if dropped > 0 {
+            let note = format!("({dropped} commands not shown)");
+            lines.extend(line(wall_us(), 0, node.member().client_addr, &[note.into()]));
+        }
+        lines
+    }
+
+    fn swap_buffer(&self, monitor_id: &[u8], now: MonoMicros) -> MonitorBuffer {
+        let mut buffers = self.buffers.lock();
+        buffers.retain(|other, buffer| other == monitor_id || now.since(buffer.last_poll) < IDLE_TIMEOUT);
+        self.is_active.store(true, Ordering::Relaxed);
+        buffers
+            .insert(monitor_id.into(), MonitorBuffer { last_poll: now, ..MonitorBuffer::default() })
+            .unwrap_or_default()
+    }
+
+    fn add(&self, line: &[u8], now: MonoMicros) {
+        let mut buffers = self.buffers.lock();
+        buffers.retain(|_, buffer| now.since(buffer.last_poll) < IDLE_TIMEOUT);
+        self.is_active.store(!buffers.is_empty(), Ordering::Relaxed);
+        for buffer in buffers.values_mut() {
+            if buffer.lines.len() < BUFFER_BYTES_MAX {
+                buffer.lines.extend_from_slice(line);
+            } else {
+                buffer.dropped += 1;
+            }
+        }
+    }
+}
+
+/// `MONITOR`. Answers once all nodes that are up write down what they are sent.
+pub async fn monitor(cx: &CommandContext) -> CommandResult {
+    let monitor_id = rand::random();
+    let current_id = cx.with_immediate_context(|cx| {
+        let current_id = *cx.settings.monitor.get_or_insert(monitor_id);
+        cx.client.publish_settings(cx.settings);
+        current_id
+    });
+    if current_id == Some(monitor_id) {
+        fetch(cx, monitor_id).await;
+        tokio::task::spawn_local(stream_lines(cx.copy(), monitor_id));
+    }
+    Ok(Reply::Ok)
+}
+
+/// Sends the client lines until it disconnects, sends RESET, or loses the permission for MONITOR.
+async fn stream_lines(cx: CommandContext, monitor_id: u64) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let lines = fetch(&cx, monitor_id).await;
+        let connection = cx
+            .connection()
+            .filter(|candidate| candidate.session.borrow().settings.monitor == Some(monitor_id));
+        let Some(connection) = connection else { return };
+        let request: Arguments = ["monitor"].into_iter().collect();
+        let user = connection.session.borrow().settings.user.id;
+        if cx.copy().with_user(Some(user)).authorize(CommandOrigin::TopLevel, request.args()).is_err() {
+            return connection.close();
+        }
+        if !lines.is_empty() {
+            connection.session.borrow_mut().pipeline.write_immediate(|out| out.extend(lines));
+            connection.flush(cx.worker());
+        }
+    }
+}
+
+/// What waits at all nodes, in the order of its times.
+async fn fetch(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
+    let responses = query_all_nodes(cx, &[MONITORING_RPC, LINES_REQUEST, &monitor_id.to_le_bytes()]).await;
+    let responses = responses.iter().filter_map(|(_, lines)| lines.as_ref());
+    let mut lines: Vec<&[u8]> =
+        responses.flat_map(|lines| lines.split_inclusive(|byte| *byte == b'\n')).collect();
+    lines.sort_by_key(|line| line.split(|byte| *byte == b' ').next());
+    lines.concat()
+}
+
+impl Session {
+    /// Takes a request, and shows it to monitors.
+    #[inline]
+    pub(in crate::client) fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
+        let outcome = self.dispatch(args, tick);
+        if self.connections.shared.monitors.is_active.load(Ordering::Relaxed)
+            && matches!(outcome, Dispatch::Started)
+        {
+            self.send_to_monitors(args, tick.now.mono);
+        }
+        outcome
+    }
+
+    /// As in Redis, neither what is unknown or forbidden is shown, nor administration.
+    #[cold]
+    fn send_to_monitors(&self, args: Args<'_>, now: MonoMicros) {
+        let Ok(command) = table::resolve(args) else { return };
+        let settings = &self.settings;
+        let is_allowed =
+            settings.auth_state != AuthState::Unauthenticated && settings.user.check(command, args).is_ok();
+        if is_allowed && !command.flags.contains("admin") {
+            let line = line(wall_us(), settings.db, self.entry.address, &slowlog::shorten(args.iter()));
+            self.connections.shared.monitors.add(&line, now);
+        }
+    }
+}
+
+/// A simple string in the format of Redis.
+fn line(unix_us: u64, db: u8, client: impl Display, args: &[Vec<u8>]) -> Vec<u8> {
+    let mut line =
+        format!("+{}.{:06} [{db} {client}]", unix_us / 1_000_000, unix_us % 1_000_000).into_bytes();
+    for arg in args {
+        line.extend(b" \"");
+        for byte in arg {
+            match byte {
+                b'\'' => line.push(*byte),
+                _ => line.extend(byte.escape_ascii()),
+            }
+        }
+        line.push(b'"');
+    }
+    line.extend(b"\r\n");
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_with_any_bytes_is_escaped_to_one_line() {
+        let line = line(7_000_042, 3, "a:1", &[b"get".into(), b"'\"\\\r\n\xff".into()]);
+        assert_eq!(line.strip_suffix(b"\r\n").unwrap(), br#"+7.000042 [3 a:1] "get" "'\"\\\r\n\xff""#);
+    }
+
+    #[test]
+    fn the_buffer_is_bounded_and_is_freed_when_its_monitor_is_idle() {
+        let (monitors, now) = (Monitors::default(), MonoMicros(0));
+        monitors.swap_buffer(b"m", now);
+        (0..5).for_each(|_| monitors.add(&vec![b'x'; BUFFER_BYTES_MAX / 2], now));
+        let buffer = monitors.swap_buffer(b"m", now);
+        assert_eq!((buffer.lines.len(), buffer.dropped), (BUFFER_BYTES_MAX, 3));
+        assert!(monitors.is_active.load(Ordering::Relaxed));
+        monitors.add(b"x", MonoMicros(IDLE_TIMEOUT.as_secs() * 1_000_000));
+        assert!(!monitors.is_active.load(Ordering::Relaxed));
+    }
+}

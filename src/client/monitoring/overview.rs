@@ -1,0 +1,225 @@
+//! `GYRE OVERVIEW` and `/overview`: the reports of all nodes, added up. The page and `gyre top` show it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use gyre_cluster::topology::{Member, MemberState};
+use gyre_protocol::Reply;
+use serde::{Deserialize, Serialize};
+
+use super::report::{CommandTraffic, HotKeyStats, NodeLoad, NodeReport, SlowCommand};
+use super::{MONITORING_RPC, REPORT_REQUEST, query_all_nodes};
+use crate::client::commands::gyre::{status, topology};
+use crate::client::commands::{CommandContext, CommandResult};
+use crate::client::metrics::DurationHistogram;
+use crate::client::{health, table};
+use crate::worker::node::Node;
+
+/// How many hot keys and slow commands are shown.
+const ENTRIES_MAX: usize = 10;
+
+/// The cluster at one moment.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Overview {
+    pub cluster: String,
+    /// The health of the node that was asked, and why.
+    pub state: String,
+    pub reason: String,
+    pub warnings: Vec<String>,
+    pub replicas: usize,
+    /// How the ring changes, if it does.
+    pub transition: Option<String>,
+    /// Runs of slots: the first, the last, and which of `nodes` is their primary.
+    pub ring: Vec<(u16, u16, usize)>,
+    pub nodes: Vec<NodeOverview>,
+    pub traffic: TrafficStats,
+    /// By name, the most frequent first.
+    pub commands: Vec<(String, TrafficStats)>,
+    pub hot_keys: Vec<HotKeyStats>,
+    /// The newest first.
+    pub slow_commands: Vec<SlowCommand>,
+}
+
+/// One member.
+#[derive(Default, Serialize, Deserialize)]
+pub struct NodeOverview {
+    pub id: String,
+    pub address: String,
+    pub rack: Option<String>,
+    pub version: String,
+    /// What is wrong with it, such as `down`; else what it is to the ring, such as `active`.
+    pub state: String,
+    /// Of how many slots it is a replica.
+    pub ownership_percent: f64,
+    /// How much it has of what a change of the ring gives it, until that is all.
+    pub streamed_percent: Option<u64>,
+    pub traffic: TrafficStats,
+    /// `None`: it has not answered.
+    pub load: Option<NodeLoad>,
+}
+
+/// How many calls there are, and how long they take.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TrafficStats {
+    pub per_second: f64,
+    pub errors_per_second: f64,
+    pub p50_us: Option<u64>,
+    pub p99_us: Option<u64>,
+}
+
+/// `GYRE OVERVIEW`.
+pub async fn overview(cx: &CommandContext) -> CommandResult {
+    Ok(Reply::verbatim(json(cx).await))
+}
+
+/// Asks all nodes. Answers an [`Overview`].
+pub async fn json(cx: &CommandContext) -> Vec<u8> {
+    let responses = query_all_nodes(cx, &[MONITORING_RPC, REPORT_REQUEST]).await;
+    let (local_node, ring, health) = (cx.node(), cx.node().ring(), health::of(cx.node()));
+    let ranges = ring.primary_ranges().into_iter().filter_map(|range| {
+        let primary = responses.iter().position(|(member, _)| Some(member.id) == range.primary())?;
+        Some((range.first, range.last, primary))
+    });
+    let (mut nodes, mut reports, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+    for (member, response) in &responses {
+        let report =
+            response.as_ref().and_then(|response| serde_json::from_slice::<NodeReport>(response).ok());
+        let node_warnings = report.iter().flat_map(|report| &report.warnings);
+        warnings.extend(node_warnings.map(|warning| format!("{}: {warning}", member.client_addr)));
+        nodes.push(NodeOverview::new(local_node, member, report.as_ref()));
+        reports.extend(report);
+    }
+    let overview = Overview {
+        cluster: local_node.config.load().cluster_name.clone(),
+        state: health.state.name().into(),
+        reason: health.reason,
+        warnings,
+        replicas: ring.replicas_per_slot(),
+        transition: topology::describe_transition(local_node),
+        ring: ranges.collect(),
+        nodes,
+        traffic: TrafficStats::aggregate(reports.iter().flat_map(|report| &report.commands)),
+        commands: commands(&reports),
+        hot_keys: hot_keys(&reports),
+        slow_commands: slow(&reports),
+    };
+    serde_json::to_vec(&overview).unwrap_or_default()
+}
+
+impl NodeOverview {
+    fn new(local_node: &Node, member: &Member, report: Option<&NodeReport>) -> NodeOverview {
+        let membership = local_node.topology.load();
+        let membership = (**membership).as_ref();
+        let state = match (report, status::health_of(local_node, member.id)) {
+            (None, _) if local_node.peers.is_up(member.id) => "unresponsive",
+            (None, _) => "down",
+            (_, Some(health)) if health != "ok" => health,
+            _ => membership
+                .and_then(|membership| membership.state(member.id))
+                .map_or("bootstrapping", MemberState::name),
+        };
+        let epoch = membership.map_or(0, |membership| membership.plan.epoch);
+        let progress = topology::progress(local_node, &local_node.control.load(), epoch, member.id);
+        NodeOverview {
+            id: member.id.to_string(),
+            address: member.client_addr.to_string(),
+            rack: member.rack.clone(),
+            version: member.build.clone(),
+            state: state.into(),
+            ownership_percent: local_node.ring().ownership(member.id).replica_share() * 100.0,
+            streamed_percent: (!progress.is_complete()).then(|| progress.percent().into()),
+            traffic: TrafficStats::aggregate(report.iter().flat_map(|report| &report.commands)),
+            load: report.map(|report| report.load.clone()),
+        }
+    }
+}
+
+impl TrafficStats {
+    /// Quantiles cannot be added, so histograms are. Commands that are asked to wait have no part in them.
+    fn aggregate<'a>(all: impl IntoIterator<Item = &'a CommandTraffic>) -> TrafficStats {
+        let (mut sum, mut durations) = (TrafficStats::default(), DurationHistogram::default());
+        for calls in all {
+            sum.per_second += calls.per_second;
+            sum.errors_per_second += calls.errors_per_second;
+            if table::by_full_name(calls.name.as_bytes())
+                .is_none_or(|command| !command.is_latency_exempt && !command.flags.contains("blocking"))
+            {
+                durations = durations.merged(&calls.durations);
+            }
+        }
+        let quantile = |fraction| (durations.count() > 0).then(|| durations.quantile(fraction));
+        TrafficStats { p50_us: quantile(0.5), p99_us: quantile(0.99), ..sum }
+    }
+}
+
+fn commands(reports: &[NodeReport]) -> Vec<(String, TrafficStats)> {
+    let mut by_name = BTreeMap::<&str, Vec<&CommandTraffic>>::new();
+    for calls in reports.iter().flat_map(|report| &report.commands) {
+        by_name.entry(&calls.name).or_default().push(calls);
+    }
+    let mut all: Vec<_> =
+        by_name.into_iter().map(|(name, calls)| (name.into(), TrafficStats::aggregate(calls))).collect();
+    all.sort_by(|(_, left), (_, right)| right.per_second.total_cmp(&left.per_second));
+    all
+}
+
+fn hot_keys(reports: &[NodeReport]) -> Vec<HotKeyStats> {
+    let mut by_key = BTreeMap::new();
+    for (hash, hot_key) in reports.iter().flat_map(|report| &report.hot_keys) {
+        let add = |sum: &mut HotKeyStats| {
+            sum.reads_per_second = sum.reads_per_second.saturating_add(hot_key.reads_per_second);
+            sum.writes_per_second = sum.writes_per_second.saturating_add(hot_key.writes_per_second);
+        };
+        by_key.entry((hot_key.db, hash)).and_modify(add).or_insert_with(|| hot_key.clone());
+    }
+    let mut all: Vec<HotKeyStats> = by_key.into_values().collect();
+    all.sort_by_key(|hot_key| Reverse(hot_key.reads_per_second.saturating_add(hot_key.writes_per_second)));
+    all.truncate(ENTRIES_MAX);
+    all
+}
+
+fn slow(reports: &[NodeReport]) -> Vec<SlowCommand> {
+    let mut all: Vec<&SlowCommand> = reports.iter().flat_map(|report| &report.slow_commands).collect();
+    all.sort_by_key(|slow| (slow.age_seconds, Reverse(slow.duration_us)));
+    all.into_iter().take(ENTRIES_MAX).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::metrics::Metrics;
+
+    fn calls(name: &str, count: u32, micros: u64) -> CommandTraffic {
+        let metrics = Metrics::new(1);
+        let worker = metrics.worker(0);
+        (0..count).for_each(|_| worker.record(table::lookup(name.as_bytes()).unwrap(), micros));
+        let durations = metrics.commands().remove(0).latency;
+        CommandTraffic { name: name.into(), per_second: count.into(), errors_per_second: 1.0, durations }
+    }
+
+    #[test]
+    fn quantiles_cover_all_nodes_and_exclude_blocking_commands() {
+        let sum = TrafficStats::aggregate(&[
+            calls("get", 90, 8),
+            calls("get", 10, 1024),
+            calls("blpop", 50, 9_000_000),
+        ]);
+        assert_eq!(
+            sum,
+            TrafficStats { per_second: 150.0, errors_per_second: 3.0, p50_us: Some(8), p99_us: Some(1024) }
+        );
+    }
+
+    #[test]
+    fn hot_key_rates_are_summed_over_all_nodes() {
+        let hot_key = |reads_per_second| HotKeyStats {
+            key: "cut".into(),
+            db: 0,
+            reads_per_second,
+            writes_per_second: 0,
+        };
+        let reports = [vec![(1, hot_key(5)), (2, hot_key(4))], vec![(2, hot_key(3))]];
+        let sums = hot_keys(&reports.map(|hot_keys| NodeReport { hot_keys, ..NodeReport::default() }));
+        assert_eq!(sums.iter().map(|hot_key| hot_key.reads_per_second).collect::<Vec<_>>(), [7, 5]);
+    }
+}

@@ -1,0 +1,212 @@
+//! What one node says of itself for the [overview](super::overview). It travels as JSON, so fields may be added.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use gyre_storage::KeyRef;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::client::commands::CommandContext;
+use crate::client::commands::gyre::{hotkeys, repair, status};
+use crate::client::commands::info::process::Process;
+use crate::client::metrics::{CommandStats, DurationHistogram, Metrics};
+use crate::client::slowlog;
+
+/// Rates are measured between two requests. A request within this interval gets the previous rates.
+const WINDOW_MIN: Duration = Duration::from_millis(900);
+/// An older sample is too stale to compute current rates from.
+const WINDOW_MAX: Duration = Duration::from_secs(10);
+/// The sampling interval if there is no recent sample.
+const INITIAL_WINDOW: Duration = Duration::from_millis(200);
+/// How many hot keys and slow commands a node tells.
+const ENTRIES_MAX: usize = 32;
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeReport {
+    pub load: NodeLoad,
+    pub warnings: Vec<String>,
+    pub commands: Vec<CommandTraffic>,
+    /// With their hashes: long names are cut.
+    pub hot_keys: Vec<(u64, HotKeyStats)>,
+    pub slow_commands: Vec<SlowCommand>,
+}
+
+/// What a node uses, and what it is behind with.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeLoad {
+    pub uptime_seconds: u64,
+    pub clients: usize,
+    /// 100 is one core.
+    pub cpu_percent: f64,
+    pub memory_bytes: u64,
+    /// In table files and memtables: about what the disk holds.
+    pub data_bytes: u64,
+    pub disk_free_bytes: u64,
+    /// Keys that others have missed, once for each of them.
+    pub hints: u64,
+    /// The longest that a slot was not compared; `None` without other replicas.
+    pub repair_age_seconds: Option<u64>,
+}
+
+/// The calls of one command, of late.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct CommandTraffic {
+    pub name: String,
+    pub per_second: f64,
+    pub errors_per_second: f64,
+    pub durations: DurationHistogram,
+}
+
+/// A key that is asked for often.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct HotKeyStats {
+    pub key: String,
+    pub db: u8,
+    pub reads_per_second: u64,
+    pub writes_per_second: u64,
+}
+
+/// An entry of the slow log.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SlowCommand {
+    pub node: String,
+    pub client: String,
+    pub age_seconds: u64,
+    pub duration_us: u64,
+    pub command: String,
+}
+
+impl NodeReport {
+    pub(super) async fn collect(cx: &CommandContext) -> NodeReport {
+        let (node, shared) = (cx.node(), cx.shared());
+        let NodeRates { cpu_percent, memory_bytes, commands } = shared.meter.read(&shared.metrics).await;
+        let hot_keys =
+            hotkeys::hottest(cx, ENTRIES_MAX).await.into_iter().map(|((db, key), (reads, writes))| {
+                let (hash, key) = (KeyRef::new(db, &key).hash64(), printable(&slowlog::truncate(&key)));
+                (hash, HotKeyStats { key, db, reads_per_second: reads, writes_per_second: writes })
+            });
+        let (store, now, address) = (node.store.stats(), cx.now(), node.member().client_addr);
+        let slow_commands = shared.slowlog.latest(ENTRIES_MAX).into_iter().map(|entry| SlowCommand {
+            node: address.to_string(),
+            client: entry.address.to_string(),
+            age_seconds: (now.0 / 1_000).saturating_sub(entry.unix_seconds),
+            duration_us: entry.micros,
+            command: printable(&slowlog::truncate(&entry.arguments.join(&b' '))),
+        });
+        let load = NodeLoad {
+            uptime_seconds: node.uptime().as_secs(),
+            clients: shared.clients.len(),
+            cpu_percent,
+            memory_bytes,
+            data_bytes: store.engine.table_bytes + store.engine.memtable_bytes,
+            disk_free_bytes: store.disk.free,
+            hints: node.store.hint_stats().iter().map(|target| target.keys).sum(),
+            repair_age_seconds: repair::oldest_seconds(&node.control.load().repair, now, node.started_at),
+        };
+        let warnings = status::warnings(node);
+        NodeReport {
+            load,
+            warnings,
+            commands,
+            hot_keys: hot_keys.collect(),
+            slow_commands: slow_commands.collect(),
+        }
+    }
+}
+
+/// Converts counters into rates on demand.
+#[derive(Default)]
+pub struct RateMeter(Mutex<Option<(Arc<Sample>, NodeRates)>>);
+
+struct Sample {
+    at: Instant,
+    process: Process,
+    commands: Vec<CommandStats>,
+}
+
+#[derive(Clone)]
+struct NodeRates {
+    cpu_percent: f64,
+    memory_bytes: u64,
+    commands: Vec<CommandTraffic>,
+}
+
+impl RateMeter {
+    async fn read(&self, metrics: &Metrics) -> NodeRates {
+        let last = self.0.lock().clone();
+        let earlier = match last {
+            Some((earlier, rates)) if earlier.at.elapsed() < WINDOW_MIN => return rates,
+            Some((earlier, _)) if earlier.at.elapsed() < WINDOW_MAX => earlier,
+            _ => {
+                let earlier = Arc::new(Sample::take(metrics));
+                tokio::time::sleep(INITIAL_WINDOW).await;
+                earlier
+            }
+        };
+        let now = Sample::take(metrics);
+        let rates = now.since(&earlier);
+        *self.0.lock() = Some((Arc::new(now), rates.clone()));
+        rates
+    }
+}
+
+impl Sample {
+    fn take(metrics: &Metrics) -> Sample {
+        Sample { at: Instant::now(), process: Process::read(), commands: metrics.commands_since_start() }
+    }
+
+    fn since(&self, earlier: &Sample) -> NodeRates {
+        let rate = |count: u64| count as f64 / self.at.duration_since(earlier.at).as_secs_f64();
+        let cpu_ms = |sample: &Sample| sample.process.user_millis + sample.process.system_millis;
+        // To look is no traffic.
+        let changed = self.commands.iter().zip(&earlier.commands);
+        let changed = changed.filter(|(now, earlier)| now != earlier && now.name != "gyre|overview");
+        let commands = changed.map(|(now, earlier)| now.since(earlier)).map(|stats| CommandTraffic {
+            name: stats.name.into(),
+            per_second: rate(stats.calls + stats.rejected),
+            errors_per_second: rate(stats.failed + stats.rejected),
+            durations: stats.latency,
+        });
+        NodeRates {
+            cpu_percent: rate(cpu_ms(self).saturating_sub(cpu_ms(earlier))) / 10.0,
+            memory_bytes: self.process.resident_bytes,
+            commands: commands.collect(),
+        }
+    }
+}
+
+/// A client's bytes as text that does nothing to a terminal.
+fn printable(bytes: &[u8]) -> String {
+    let chunks = bytes.utf8_chunks();
+    chunks
+        .map(|chunk| format!("{}{}", chunk.valid().escape_debug(), chunk.invalid().escape_ascii()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::table::lookup;
+
+    #[test]
+    fn rates_cover_the_interval_between_two_samples() {
+        let (metrics, get) = (Metrics::new(1), lookup(b"get").unwrap());
+        let worker = metrics.worker(0);
+        worker.record(lookup(b"set").unwrap(), 5);
+        worker.record(get, 9_000);
+        let earlier = Sample::take(&metrics);
+        (0..10).for_each(|_| worker.record(get, 8));
+        worker.count_failed(get);
+        let now = Sample { at: earlier.at + Duration::from_secs(2), ..Sample::take(&metrics) };
+        let [calls] = &now.since(&earlier).commands[..] else { panic!("expected one command") };
+        assert_eq!((calls.per_second, calls.errors_per_second, calls.durations.quantile(1.0)), (5.0, 0.5, 8));
+    }
+
+    #[test]
+    fn printable_text_is_preserved_and_other_bytes_are_escaped() {
+        assert_eq!(printable(b"k\xc3\xa4se\x1b[2J\n\xff"), r"käse\u{1b}[2J\n\xff");
+    }
+}

@@ -1,0 +1,256 @@
+//! What a node asks another for on behalf of its clients that is no [job](super::transaction_request): to wait in line for a key, to end scripts, to read the users.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{Either, join_all};
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::LedgerId;
+use gyre_protocol::{Limits, Parsed, Parser, integer};
+use gyre_storage::{ElementKind, Hlc, KeyRef, Record};
+use tokio::sync::oneshot;
+
+use crate::client::acknowledgements::Acknowledgements;
+use crate::client::acl::refresh::{PeerCopy, refresh};
+use crate::client::commands::{Arguments, CommandContext};
+use crate::client::connections::Connections;
+use crate::client::monitoring;
+use crate::client::scripts::ScriptRequest;
+use crate::client::transaction_request::put_request;
+use crate::worker::Worker;
+use crate::worker::node::Node;
+use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
+
+/// How long a client waits in a key's queue before it looks up the key's primary again. Well below the
+/// request timeout.
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The delay before the next attempt if the primary does not respond.
+const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// So long a client of another node keeps its place once it is woken, if nothing is heard of it: that node may be gone.
+const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
+/// Begins a request to be put in line.
+const WAIT: &[u8] = b"wait";
+/// Begins one to leave it.
+const CANCEL_WAIT: &[u8] = b"call-off";
+/// The request to read the users.
+const REFRESH_USERS: &[u8] = b"renew-users";
+/// Requests a node's copy of the users. The reply is [`HAS_COPY`] followed by the record, or empty.
+const GET_USERS: &[u8] = b"copy-users";
+const HAS_COPY: &[u8] = b"+";
+/// Requests the current counts of the receipts that follow, from the worker whose number follows them.
+const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
+
+/// A place in a line, on this node or on another one. It is left when this is dropped.
+pub type WaitGuard<'a> = Either<WaitQueueEntry<'a>, RemoteWaitGuard<'a>>;
+
+/// Waits in the queue on the primary of `key` until the key may have what is `wanted`. Always returns after a
+/// limited time, because the primary may have changed.
+pub async fn wait_for<'a>(
+    cx: &'a CommandContext,
+    db: u8,
+    key: &'a [u8],
+    wanted: WaitCondition,
+    since: Hlc,
+) -> WaitGuard<'a> {
+    let (node, key_ref) = (cx.node(), KeyRef::new(db, key));
+    let primary = cx.worker().inspect(|core| core.primary_of(key_ref, cx.levels().quorums));
+    let Some(primary) = primary.filter(|primary| *primary != node.id) else {
+        return Either::Left(wait_locally(cx.worker(), key_ref, wanted, since).await);
+    };
+    let guard = RemoteWaitGuard { worker: cx.worker(), primary, key: key_ref, waiter_id: rand::random() };
+    let numbers = [guard.waiter_id, u64::from(db), wanted.kind as u64, since.0];
+    if call(cx.worker(), primary, &[WAIT, key], numbers.into_iter().chain(wanted.last_seen_entry))
+        .await
+        .is_none()
+    {
+        // It is not there, and the next one is not known yet.
+        tokio::time::sleep(PRIMARY_RETRY_DELAY).await;
+    }
+    Either::Right(guard)
+}
+
+/// A client of this node that waits in a queue on another node.
+pub struct RemoteWaitGuard<'a> {
+    worker: &'a Rc<Worker>,
+    primary: NodeId,
+    key: KeyRef<'a>,
+    waiter_id: u64,
+}
+
+impl Drop for RemoteWaitGuard<'_> {
+    fn drop(&mut self) {
+        let (worker, primary, waiter_id) = (Rc::clone(self.worker), self.primary, self.waiter_id);
+        let (db, key) = (self.key.db, self.key.key.to_vec());
+        tokio::task::spawn_local(async move {
+            call(&worker, primary, &[CANCEL_WAIT, &key], [waiter_id, db.into()]).await
+        });
+    }
+}
+
+/// Tells `node` a request of `args` and `numbers`. `None`: it does not answer.
+pub async fn call(
+    worker: &Rc<Worker>,
+    node: NodeId,
+    args: &[&[u8]],
+    numbers: impl IntoIterator<Item = u64>,
+) -> Option<Vec<u8>> {
+    let numbers = numbers.into_iter().map(|number| number.cast_signed().to_string().into_bytes());
+    let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).chain(numbers).collect();
+    let mut out = Vec::new();
+    put_request(&mut out, args.iter().map(Vec::as_slice));
+    match worker.execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, out)).await {
+        Outcome::RpcReplies(mut responses) => responses.pop().map(|(_, response)| response),
+        _ => None,
+    }
+}
+
+/// Has all nodes that are up go by users that have changed.
+pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
+    // A node that does not respond picks up the change with its periodic refresh, within a second.
+    tokio::join!(refresh(cx.worker(), &cx.shared().users), call_all_peers(cx.worker(), &[REFRESH_USERS]));
+}
+
+/// Asks every other member for its copy of the users.
+pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
+    let decode = |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY)) {
+        Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::Known),
+        Some(None) => PeerCopy::Unknown,
+        None => PeerCopy::NoReply,
+    };
+    call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
+}
+
+/// Has the owner of `ledger` refresh `receipts`. `None` if it does not reply.
+pub async fn refresh_receipts(
+    worker: &Rc<Worker>,
+    ledger: LedgerId,
+    receipts: &Acknowledgements,
+) -> Option<Acknowledgements> {
+    if ledger.node == worker.node().id {
+        return receipts.refresh_on(worker.node(), ledger.worker).await;
+    }
+    let mut bytes = Vec::new();
+    receipts.encode(&mut bytes);
+    let reply = call(worker, ledger.node, &[REFRESH_RECEIPTS, &bytes], [ledger.worker.into()]).await?;
+    Acknowledgements::decode(&reply).ok().map(|(refreshed, _)| refreshed)
+}
+
+/// The other members of the cluster.
+pub fn peers(node: &Node) -> Vec<NodeId> {
+    let topology = node.topology.load();
+    let members = topology.iter().flat_map(|topology| topology.current_members());
+    members.map(|member| member.id).filter(|id| *id != node.id).collect()
+}
+
+/// Sends `request` to every other member, and returns their replies: `None` for one that is down or does not reply.
+pub async fn call_all_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Option<Vec<u8>>> {
+    join_all(peers(worker.node()).into_iter().map(|node| call(worker, node, request, []))).await
+}
+
+async fn wait_locally<'a>(
+    worker: &'a Worker,
+    key: KeyRef<'_>,
+    wanted: WaitCondition,
+    since: Hlc,
+) -> WaitQueueEntry<'a> {
+    let node = worker.node();
+    let mut waiter = node.wait_queues.join(&node.store, worker.now().wall, key, wanted, since);
+    let _ = tokio::time::timeout(QUEUE_WAIT_MAX, &mut waiter.woken).await;
+    waiter
+}
+
+/// Waits in line for a client of another node. Its place is kept beyond the answer, until it is called off.
+async fn wait_for_remote_client(
+    worker: Rc<Worker>,
+    waiter_id: u64,
+    db: u8,
+    key: Vec<u8>,
+    wanted: WaitCondition,
+    since: Hlc,
+) {
+    let (canceled, (wake, woken)) =
+        (worker.node().wait_queues.register_remote(waiter_id), oneshot::channel::<()>());
+    tokio::task::spawn_local(async move {
+        let waiting = async {
+            let _waiter = wait_locally(&worker, KeyRef::new(db, &key), wanted, since).await;
+            drop(wake);
+            tokio::time::sleep(WOKEN_WAITER_GRACE).await;
+        };
+        tokio::select! {
+            () = waiting => worker.node().wait_queues.cancel_remote(waiter_id),
+            _ = canceled => {}
+        }
+    });
+    let _ = woken.await;
+}
+
+/// What a node asks another for that is no job.
+pub(super) enum RpcRequest {
+    Wait { waiter_id: u64, db: u8, key: Vec<u8>, wanted: WaitCondition, since: Hlc },
+    CancelWait { waiter_id: u64 },
+    Script(ScriptRequest),
+    RefreshUsers,
+    GetUsers,
+    RefreshReceipts { owner: u16, receipts: Acknowledgements },
+    Monitoring(Arguments),
+}
+
+impl RpcRequest {
+    /// What [`call`] has put there; `None` if these bytes are nothing of the kind.
+    pub(super) fn decode(bytes: &[u8]) -> Option<RpcRequest> {
+        let mut parser = Parser::new();
+        let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
+        let args = parser.args(bytes);
+        let number = |index| integer(args.arg(index)).map(i64::cast_unsigned);
+        let byte = |index| number(index).and_then(|number| u8::try_from(number).ok());
+        match args.arg(0) {
+            WAIT => {
+                let wanted =
+                    WaitCondition { kind: ElementKind::from_code(byte(4)?)?, last_seen_entry: number(6) };
+                let (key, since) = (args.arg(1).to_vec(), Hlc(number(5)?));
+                Some(RpcRequest::Wait { waiter_id: number(2)?, db: byte(3)?, key, wanted, since })
+            }
+            CANCEL_WAIT => Some(RpcRequest::CancelWait { waiter_id: number(2)? }),
+            ScriptRequest::NAME => ScriptRequest::decode(args).map(RpcRequest::Script),
+            GET_USERS => Some(RpcRequest::GetUsers),
+            REFRESH_USERS => Some(RpcRequest::RefreshUsers),
+            REFRESH_RECEIPTS => {
+                let (receipts, _) = Acknowledgements::decode(args.arg(1)).ok()?;
+                Some(RpcRequest::RefreshReceipts { owner: number(2)?.try_into().ok()?, receipts })
+            }
+            monitoring::MONITORING_RPC => Some(RpcRequest::Monitoring(args.to_owned())),
+            _ => None,
+        }
+    }
+
+    /// Does it. Answers what [`call`] gives.
+    pub(super) async fn run(self, worker: &Rc<Worker>, connections: &Rc<Connections>) -> Vec<u8> {
+        let (waits, shared) = (&worker.node().wait_queues, &connections.shared);
+        match self {
+            RpcRequest::Wait { waiter_id, db, key, wanted, since } => {
+                wait_for_remote_client(Rc::clone(worker), waiter_id, db, key, wanted, since).await;
+            }
+            RpcRequest::CancelWait { waiter_id } => waits.cancel_remote(waiter_id),
+            RpcRequest::Script(request) => return request.serve(worker.node(), &shared.scripts),
+            RpcRequest::RefreshUsers => _ = refresh(worker, &shared.users).await,
+            RpcRequest::GetUsers => {
+                return shared
+                    .users
+                    .record()
+                    .map_or_else(Vec::new, |copy| [HAS_COPY, copy.encoded()].concat());
+            }
+            RpcRequest::RefreshReceipts { owner, receipts } => {
+                let mut reply = Vec::new();
+                if let Some(refreshed) = receipts.refresh_on(worker.node(), owner).await {
+                    refreshed.encode(&mut reply);
+                }
+                return reply;
+            }
+            RpcRequest::Monitoring(args) => {
+                return Box::pin(monitoring::handle_request(worker, connections, args.args())).await;
+            }
+        }
+        Vec::new()
+    }
+}

@@ -1,0 +1,126 @@
+//! How a command that was under way ends: its reply, and what is counted of it.
+
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::receipt::Receipt;
+use gyre_cluster::rmw::RmwReply;
+use gyre_cluster::tracking::Invalidation;
+use gyre_protocol::{Reply, Resp, Writer};
+
+use super::Session;
+use crate::client::commands::Arguments;
+use crate::client::table::Command;
+use crate::client::{slowlog, tracking};
+use crate::worker::Tick;
+
+impl Session {
+    /// Hands the outcome of operation `first` in, which may be that of several commands.
+    pub fn complete(&mut self, first: u32, outcome: &Outcome, receipt: Option<Receipt>, tick: &mut Tick<'_>) {
+        if let Some(lookup) = self.take_lookup(first) {
+            return self.complete_lookup(lookup, outcome, tick);
+        }
+        for index in 0..self.take_batch(first) {
+            let (sequence, receipt) = (first.wrapping_add(index.into()), receipt.filter(|_| index == 0));
+            self.complete_one(sequence, usize::from(index), outcome, receipt, tick);
+        }
+    }
+
+    fn complete_one(
+        &mut self,
+        sequence: u32,
+        index: usize,
+        outcome: &Outcome,
+        receipt: Option<Receipt>,
+        tick: &mut Tick<'_>,
+    ) {
+        if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, tick.now.wall.0) {
+            // Only here is the outcome known to be this connection's, and not that of a closed one with the same index.
+            if let Some(receipt) = receipt {
+                self.acknowledgements.add(receipt);
+            }
+            let micros = self.record(command, started_us, tick);
+            if slowlog::is_slow(tick.config, micros) {
+                // Its arguments are gone: to keep them would cost every hot command time, and few are slow.
+                let args = [command.name.to_uppercase().into_bytes(), slowlog::ARGUMENTS_OMITTED.to_vec()];
+                self.log_slow(micros, args.iter().map(Vec::as_slice), tick);
+            }
+            match outcome {
+                Outcome::Record(record) => {
+                    self.connections.metrics.count_lookup(record.is_live(tick.now.wall));
+                }
+                Outcome::Failed(failure) => self.count_failure(command, &failure.to_string()),
+                Outcome::Rejected(error) => self.count_failure(command, &error.to_string()),
+                Outcome::Modified(RmwReply::Replies(replies)) => {
+                    if let Some(Err(error)) = replies.get(index) {
+                        self.count_failure(command, &error.0);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Hands the reply of asynchronous command `sequence` in.
+    pub fn complete_reply(
+        &mut self,
+        sequence: u32,
+        reply: &Reply,
+        invalidations: &[Invalidation],
+        arguments: &Arguments,
+        tick: &mut Tick<'_>,
+    ) {
+        // Nothing else is under way then.
+        self.is_subscribing = false;
+        let write = |writer: &mut Writer<'_>| {
+            reply.write(writer);
+            if !invalidations.is_empty() && writer.resp() == Resp::Three {
+                tracking::invalidation(invalidations).write(writer);
+            }
+        };
+        let error = if let Reply::Error(text) = reply { Some(&**text) } else { None };
+        self.complete_with(sequence, write, error, arguments, tick);
+    }
+
+    /// Answers command `sequence`, which had these `arguments`, by what `write` says. That may be an `error`.
+    pub(in crate::client) fn complete_with(
+        &mut self,
+        sequence: u32,
+        write: impl FnOnce(&mut Writer<'_>),
+        error: Option<&str>,
+        arguments: &Arguments,
+        tick: &Tick<'_>,
+    ) {
+        let done = self.pipeline.complete_with(sequence, |out, resp, _| write(&mut Writer::new(out, resp)));
+        if let Some((command, started_us)) = done {
+            let micros = self.record(command, started_us, tick);
+            if let Some(text) = error {
+                self.count_failure(command, text);
+            }
+            if !command.is_latency_exempt && slowlog::is_slow(tick.config, micros) {
+                self.log_slow(micros, arguments.from(0), tick);
+            }
+        }
+    }
+
+    /// Takes the end of a command into the statistics. Answers how many microseconds it took.
+    pub(super) fn record(&self, command: &Command, started_us: u64, tick: &Tick<'_>) -> u64 {
+        let micros = tick.now.mono.0.saturating_sub(started_us);
+        self.connections.metrics.record(command, micros);
+        let threshold_ms = tick.config.latency_monitor_threshold_ms;
+        let latency = &self.connections.shared.metrics.latency;
+        latency.record(threshold_ms, "command", micros, tick.now.wall.0 / 1_000);
+        micros
+    }
+
+    /// Takes a command into the statistics that answered an error.
+    pub(super) fn count_failure(&self, command: &Command, text: &str) {
+        self.connections.metrics.count_failed(command);
+        self.connections.shared.metrics.count_error(text);
+    }
+
+    #[cold]
+    fn log_slow<'w>(&self, micros: u64, args: impl ExactSizeIterator<Item = &'w [u8]>, tick: &Tick<'_>) {
+        let (entries_max, seconds) = (tick.config.slowlog_max_len, tick.now.wall.0 / 1_000);
+        let (address, name) = (self.entry.address, &self.settings.name);
+        self.connections.shared.slowlog.record(entries_max, micros, seconds, args, address, name);
+    }
+}

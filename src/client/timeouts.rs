@@ -1,0 +1,119 @@
+//! How long the node waits for a client to do its part.
+
+use std::time::Duration;
+
+use gyre_cluster::time::MonoMicros;
+
+use crate::client::access::AuthState;
+use crate::client::session::Session;
+use crate::config::{Config, OutputLimit};
+
+/// How long a client may take to log in, if it must, since it connected or last tried to.
+const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
+/// How long a client may take no reply while it has sent as much as it may.
+const STALL_TIME_MAX: Duration = Duration::from_secs(60);
+/// What a client that has not logged in may leave unread, beyond what its socket takes.
+const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
+    OutputLimit { hard_bytes: 1 << 10, soft_bytes: 0, soft_seconds: 0 };
+
+/// What a client has left unread.
+#[derive(Debug, Default)]
+pub struct OutputLimitTracker {
+    /// Since when that is more than may be for long.
+    above_since: Option<MonoMicros>,
+}
+
+impl OutputLimitTracker {
+    /// Whether `bytes` are more than `limit` allows at `now`, as Redis reckons.
+    pub fn exceeds_limit(&mut self, bytes: usize, limit: OutputLimit, now: MonoMicros) -> bool {
+        let is_above = limit.soft_bytes > 0 && bytes > limit.soft_bytes;
+        self.above_since = is_above.then(|| self.above_since.unwrap_or(now));
+        let is_soft_limit_expired =
+            self.above_since.is_some_and(|since| now.since(since) > Duration::from_secs(limit.soft_seconds));
+        is_soft_limit_expired || limit.hard_bytes > 0 && bytes > limit.hard_bytes
+    }
+}
+
+impl Session {
+    /// How much it may leave unread.
+    pub fn output_limit(&self, config: &Config) -> OutputLimit {
+        if self.settings.auth_state == AuthState::Unauthenticated {
+            return UNAUTHENTICATED_OUTPUT_LIMIT;
+        }
+        let limits = config.client_output_buffer_limit;
+        if self.settings.is_subscriber_or_monitor() { limits.pubsub } else { limits.normal }
+    }
+
+    /// Why its connection is to be closed at `now`, if it is.
+    pub fn close_reason(&self, now: MonoMicros, config: &Config) -> Option<&'static str> {
+        let idle_time = now.since(self.entry.last_active());
+        let timeout = Duration::from_secs(config.timeout_seconds);
+        let is_idle = self.pipeline.in_flight() == 0 && !self.settings.is_subscriber_or_monitor();
+        if !timeout.is_zero() && idle_time > timeout && is_idle {
+            Some("idle for longer than `timeout`")
+        } else if self.settings.auth_state == AuthState::Unauthenticated && idle_time > LOGIN_TIME_MAX {
+            Some("it did not authenticate in time")
+        } else if self.is_input_full(config.client_query_buffer_limit) && idle_time > STALL_TIME_MAX {
+            Some("it is not reading replies, and its requests have reached client-query-buffer-limit")
+        } else if idle_time > STALL_TIME_MAX && self.holds_memory() && self.is_memory_scarce() {
+            Some("it is stalled, and holds memory that other requests need")
+        } else {
+            None
+        }
+    }
+
+    /// Whether more than half of the node's memory budget for requests is in use.
+    fn is_memory_scarce(&self) -> bool {
+        let budget = &self.connections.shared.request_memory;
+        budget.used_bytes() > budget.bytes_max() / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::client::commands::fixtures::{connect, settings};
+    use crate::client::connections::Connections;
+    use crate::client::settings::SessionSettings;
+    use crate::client::shared::SharedState;
+
+    /// Whether a client that connected after a second, and did nothing since, is closed `seconds` after that.
+    fn is_closed(authenticated: bool, timeout_seconds: u64, seconds: u64) -> bool {
+        let settings = SessionSettings {
+            auth_state: if authenticated { AuthState::Unrestricted } else { AuthState::Unauthenticated },
+            ..settings()
+        };
+        let shared = Arc::new(SharedState::new(1, usize::MAX));
+        let entry = connect(&shared.clients, settings.clone(), 1);
+        let config = Config { timeout_seconds, ..Config::default() };
+        let now = MonoMicros::default().plus_millis(1_000 + seconds * 1_000);
+        Session::new(0, 0, settings, entry, shared.clients.permits.take(), Connections::new(0, shared))
+            .close_reason(now, &config)
+            .is_some()
+    }
+
+    #[test]
+    fn idle_clients_are_closed_after_the_timeout_only() {
+        assert!(!is_closed(true, 0, 1 << 30));
+        assert!(!is_closed(true, 300, 300) && is_closed(true, 300, 301));
+    }
+
+    #[test]
+    fn the_hard_output_limit_applies_at_once_and_the_soft_limit_after_a_delay() {
+        let limit = OutputLimit { hard_bytes: 100, soft_bytes: 10, soft_seconds: 5 };
+        let at = |seconds: u64| MonoMicros(seconds * 1_000_000);
+        let (tracker, unlimited) = (&mut OutputLimitTracker::default(), OutputLimit::default());
+        assert!(!tracker.exceeds_limit(100, limit, at(1)) && tracker.exceeds_limit(101, limit, at(1)));
+        assert!(!tracker.exceeds_limit(11, limit, at(6)) && tracker.exceeds_limit(11, limit, at(7)));
+        assert!(!tracker.exceeds_limit(10, limit, at(8)), "the client has read part of its output");
+        assert!(!tracker.exceeds_limit(11, limit, at(9)) && !tracker.exceeds_limit(11, limit, at(14)));
+        assert!(!tracker.exceeds_limit(usize::MAX, unlimited, at(100)));
+    }
+
+    #[test]
+    fn an_unauthenticated_client_is_closed_after_the_login_timeout() {
+        assert!(!is_closed(false, 0, 30) && is_closed(false, 0, 31));
+    }
+}

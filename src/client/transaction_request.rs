@@ -1,0 +1,558 @@
+//! Commands that are to be done as one, and where they run: on the node that leads the changes of their first key. So those that change the
+//! same keys queue up in one place.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use gyre_cluster::coordinator::{LinkId, Shell as _};
+use gyre_cluster::key::KeyBuf;
+use gyre_cluster::level::Level;
+use gyre_cluster::message::{Levels, Message, RequestId};
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::{Failure, Outcome};
+use gyre_cluster::receipt::Receipt;
+use gyre_cluster::tracking::UNKNOWN_VERSION;
+use gyre_protocol::{Args, Limits, Parsed, Parser, Reply, Resp, Writer, integer};
+use gyre_storage::{Hlc, KeyRef, Record, UnixMillis, Version};
+use tokio::sync::oneshot;
+
+use crate::client::access::users_unknown_reason;
+use crate::client::acknowledgements::Acknowledgements;
+use crate::client::acl::refresh::refresh;
+use crate::client::acl::{CommandOrigin, Denied, UserId};
+use crate::client::commands::{Arguments, CommandContext, CommandError};
+use crate::client::connections::Connections;
+use crate::client::notifications;
+use crate::client::rpc::RpcRequest;
+use crate::client::scripts;
+use crate::client::table::{self, Command, Handler};
+use crate::client::transaction;
+use crate::worker::Worker;
+use crate::worker::clients::RequestOrigin;
+
+/// The error for a forwarded transaction whose outcome is unknown.
+const OUTCOME_UNKNOWN: CommandError = CommandError::Cluster(Failure::Timeout { needed: 1, acked: 0 });
+
+/// The interval at which the sender of a long-running transaction is notified that it is still in progress.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The memory that an argument takes besides its bytes, in all copies that a job makes of it.
+const ARGUMENT_BYTES: usize = 64;
+
+/// The clocks of nodes differ by less.
+const CLOCK_SKEW_MAX_MS: u64 = 2_000;
+
+/// Commands to be done as one.
+#[derive(Clone, Debug, PartialEq)]
+pub struct TransactionRequest {
+    /// Random. It identifies the job on whichever node it runs.
+    pub id: u64,
+    pub db: u8,
+    pub levels: Levels,
+    /// The protocol of the reply.
+    pub resp: Resp,
+    /// Whether it is an EXEC, which answers an array.
+    pub is_exec: bool,
+    /// Whether others have held it up: it is done together with all of which that is so.
+    pub is_contended: bool,
+    /// The user that runs it; `None` if it needs no authorization.
+    pub user: Option<UserId>,
+    /// Keys that must be what they were.
+    pub watched: Vec<WatchedKey>,
+    pub commands: Vec<Arguments>,
+    /// Kept while clients of the node that was asked keep copies: they hear of it before the reply, wherever it has run.
+    pub changed: Option<ChangedKeys>,
+}
+
+/// The keys that a job has changed, each with its database.
+pub type ChangedKeys = Rc<RefCell<BTreeSet<(u8, Vec<u8>)>>>;
+
+/// What a connection keeps for its next EXEC.
+#[derive(Default)]
+pub struct MultiQueue {
+    /// Commands since MULTI.
+    pub commands: Vec<Arguments>,
+    /// Keys that must not change.
+    pub watched: Vec<WatchedKey>,
+}
+
+/// A key as it was when it was watched.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchedKey {
+    pub db: u8,
+    pub key: Vec<u8>,
+    digest: u64,
+    /// A newer row is a change, though it may leave the digest as it was: an element has come and gone.
+    newest: Hlc,
+    existed: bool,
+}
+
+impl WatchedKey {
+    /// `key` was `record` at `now`.
+    pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
+        // Replicas with one digest may know different deletions. An old one that is not known here must not fail every EXEC.
+        let newest =
+            record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
+        WatchedKey { db, key: key.to_vec(), digest: record.digest(), newest, existed: record.is_live(now) }
+    }
+
+    /// Whether the key has neither changed nor expired, given the latest flush version of its database.
+    fn is_unchanged(&self, record: &Record, now: UnixMillis, flush_version: Version) -> bool {
+        if record.is_live(now) != self.existed {
+            return false;
+        }
+        // A flush, or the end of an earlier deletion's record, does nothing to a key that is not there.
+        let is_still_absent =
+            !self.existed && (record.is_absent() || record.newest_version() == flush_version);
+        is_still_absent
+            || record.digest() == self.digest
+                && record.elements().is_none_or(|all| all.newest().hlc <= self.newest)
+    }
+}
+
+/// The keys that `arguments` name.
+pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
+    let args = arguments.args();
+    let keys = table::resolve(args).into_iter().flat_map(|command| command.keys(args));
+    keys.map(|(index, _)| arguments.get(index)).collect()
+}
+
+/// Whether `command`, as `args` have it, changes several keys and is to do so as one. What may have to wait does that by itself.
+pub fn is_multi_key_write(command: &Command, args: Args<'_>) -> bool {
+    command.flags.contains("write")
+        && !command.flags.contains("blocking")
+        && (command.name == "move" || command.keys(args).nth(1).is_some())
+}
+
+impl TransactionRequest {
+    /// A single command of the client of `cx`.
+    pub fn of(cx: &CommandContext, resp: Resp, command: Arguments) -> TransactionRequest {
+        let (db, levels) = (cx.db(), cx.levels());
+        let (user, is_exec, is_contended) = (cx.user(), false, false);
+        let changed = cx.node().are_keys_tracked().then(ChangedKeys::default);
+        TransactionRequest {
+            id: rand::random(),
+            db,
+            levels,
+            resp,
+            is_exec,
+            is_contended,
+            user,
+            watched: Vec::new(),
+            commands: vec![command],
+            changed,
+        }
+    }
+
+    /// The first key that a command names.
+    pub fn first_key(&self) -> Option<KeyRef<'_>> {
+        self.commands.iter().find_map(|command| {
+            let args = command.args();
+            let (index, _) = table::resolve(args).ok()?.keys(args).next()?;
+            Some(KeyRef::new(self.db, args.arg(index)))
+        })
+    }
+
+    /// An estimate of the memory that its arguments take, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let arguments =
+            self.commands.iter().map(|command| command.args().bytes() + ARGUMENT_BYTES * command.len());
+        arguments.chain(self.watched.iter().map(|watched| watched.key.len() + ARGUMENT_BYTES)).sum()
+    }
+
+    /// Whether one of its commands runs a script or a function.
+    pub fn runs_scripts(&self) -> bool {
+        self.commands.iter().any(|command| table::lookup(command.get(0)).is_some_and(Command::runs_script))
+    }
+
+    /// Whether no command needs the connection of its client.
+    fn is_forwardable(&self, cx: &CommandContext) -> bool {
+        !cx.is_cached()
+            && self.commands.iter().all(|command| {
+                let command = table::resolve(command.args());
+                command.is_ok_and(|command| {
+                    matches!(command.handler, Handler::Task(_)) && command.is_data_command()
+                })
+            })
+    }
+
+    /// Does it where it belongs: on the node that leads its first key.
+    pub async fn submit(self: &Rc<Self>, cx: &CommandContext) -> Reply {
+        let primary = self
+            .first_key()
+            .and_then(|first| cx.worker().inspect(|core| core.primary_of(first, self.levels.quorums)));
+        let running = self.run_on_node(cx, primary.unwrap_or(cx.node().id));
+        let reply = tokio::select! {
+            biased;
+            reply = running => reply,
+            never = scripts::stop_when_abandoned(cx, self) => match never {},
+        };
+        if let Some(changed) = self.changed.as_deref().map(RefCell::take) {
+            let keys = changed.iter().map(|(db, key)| KeyRef::new(*db, key));
+            cx.invalidate(|tracking_table| tracking_table.on_writes(keys.map(|key| (key, UNKNOWN_VERSION))))
+                .await;
+        }
+        reply
+    }
+
+    /// Does it together with all others that are contended, where these meet: of the nodes that lead any of its `keys` on the first.
+    pub async fn run_contended(&self, cx: &CommandContext, keys: &[KeyBuf]) -> Reply {
+        let target = cx.worker().inspect(|core| {
+            let primaries = keys.iter().map(|key| core.primary_of(key.key(), self.levels.quorums));
+            primaries.flatten().min()
+        });
+        let contended = Rc::new(TransactionRequest { is_contended: true, ..self.clone() });
+        contended.run_on_node(cx, target.unwrap_or(cx.node().id)).await
+    }
+
+    /// Does it on `node`, if it can be done elsewhere.
+    async fn run_on_node(self: &Rc<Self>, cx: &CommandContext, node: NodeId) -> Reply {
+        if node == cx.node().id || !self.is_forwardable(cx) {
+            return transaction::run(cx, self).await;
+        }
+        let commands = self.encode();
+        cx.worker().wait_for_send_capacity(commands.len()).await;
+        let outcome = cx
+            .worker()
+            .execute(|core, shell, now, tag| core.run_transaction_on(shell, now, tag, node, commands))
+            .await;
+        match outcome {
+            Outcome::RpcReplies(mut responses) => match responses.pop() {
+                Some((_, reply)) => self.decode_reply(cx, reply),
+                None => outcome_unknown(cx),
+            },
+            Outcome::Failed(failure) => CommandError::Cluster(failure).into(),
+            _ => CommandError::Cluster(Failure::NoPrimary).into(),
+        }
+    }
+
+    /// Does it on another worker of this node, if it can be done elsewhere.
+    pub async fn run_on_worker(&self, cx: &CommandContext, worker: usize) -> Option<Reply> {
+        if !self.is_forwardable(cx) {
+            return None;
+        }
+        let (commands, (sender, reply)) = (self.encode(), oneshot::channel());
+        cx.node().on_worker(worker, move |worker| {
+            worker.clients().run(worker, RequestOrigin::Worker(sender), &commands);
+        });
+        Some(reply.await.map_or_else(|_| outcome_unknown(cx), |reply| self.decode_reply(cx, reply)))
+    }
+
+    /// Runs its commands as a part of a transaction.
+    pub async fn run_once(&self, cx: &CommandContext) -> Reply {
+        for watched in &self.watched {
+            let current = cx.peek(watched.db, &watched.key).await;
+            let flush_version = cx.node().store.flush_version(watched.db);
+            if current.is_some_and(|current| !watched.is_unchanged(&current, cx.now(), flush_version)) {
+                if let Some(transaction) = cx.transaction() {
+                    transaction.retry_if_stale();
+                }
+                return Reply::NullArray;
+            }
+        }
+        let mut replies = Vec::with_capacity(self.commands.len());
+        for command in &self.commands {
+            let origin = if self.is_exec { CommandOrigin::Multi } else { CommandOrigin::TopLevel };
+            replies.push(match (cx.authorize(origin, command.args()), table::resolve(command.args())) {
+                (Ok(()), Ok(spec)) => run_command(cx, spec, command).await,
+                (Ok(()), Err(error)) => error,
+                (Err(denial), _) if self.is_exec => no_longer_allowed(denial.denied),
+                (Err(denial), _) => denial.into_error().into(),
+            });
+            if let (Some(transaction), Some(reply)) = (cx.transaction(), replies.last()) {
+                if let Err(error) = transaction.footprint.add_value(cx, reply.memory_bytes()) {
+                    return error.into();
+                }
+                transaction.yield_if_due().await;
+            }
+        }
+        if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) }
+    }
+
+    /// As requests: one that says for whom it is, and the commands.
+    fn encode(&self) -> Vec<u8> {
+        let mut header = vec![
+            self.db.to_string().into_bytes(),
+            self.levels.read_level().to_byte().to_string().into_bytes(),
+            self.levels.write_level().to_byte().to_string().into_bytes(),
+            if self.resp == Resp::Three { b"3".to_vec() } else { b"2".to_vec() },
+            u8::from(self.is_exec).to_string().into_bytes(),
+            u8::from(self.is_contended).to_string().into_bytes(),
+            self.user.map_or_else(Vec::new, |user| user.0.cast_signed().to_string().into_bytes()),
+            u8::from(self.changed.is_some()).to_string().into_bytes(),
+            self.id.cast_signed().to_string().into_bytes(),
+        ];
+        for WatchedKey { db, key, digest, newest, existed } in &self.watched {
+            let numbers = [u64::from(*db), *digest, u64::from(*existed), newest.0];
+            header.push(key.clone());
+            header.extend(numbers.map(|number| number.cast_signed().to_string().into_bytes()));
+        }
+        let mut out = Vec::new();
+        put_request(&mut out, header.iter().map(Vec::as_slice));
+        self.commands.iter().for_each(|command| put_request(&mut out, command.from(0)));
+        out
+    }
+
+    /// What [`encode`](TransactionRequest::encode) has made of it; `None` if these bytes are nothing of the kind.
+    fn decode(bytes: &[u8]) -> Option<TransactionRequest> {
+        let (mut parser, mut rest, mut requests) = (Parser::new(), bytes, Vec::new());
+        while !rest.is_empty() {
+            let (request, after) = split_request(&mut parser, rest)?;
+            requests.push(request);
+            rest = after;
+        }
+        let mut requests = requests.into_iter();
+        let header = requests.next()?;
+        let byte = |index| u8::try_from(integer(header.get(index))?).ok();
+        let (read, write) = (Level::from_byte(byte(1)?)?, Level::from_byte(byte(2)?)?);
+        let levels = Levels { read: read.consistency, write: write.consistency, quorums: write.quorums };
+        let resp = if byte(3)? == 3 { Resp::Three } else { Resp::Two };
+        let mut watched = Vec::new();
+        let number = |index| integer(header.get(index)).map(i64::cast_unsigned);
+        let user = if header.get(6).is_empty() { None } else { Some(UserId(number(6)?)) };
+        for at in (9..header.len()).step_by(5) {
+            watched.push(WatchedKey {
+                db: byte(at + 1)?,
+                key: header.get(at).to_vec(),
+                digest: number(at + 2)?,
+                existed: number(at + 3)? == 1,
+                newest: Hlc(number(at + 4)?),
+            });
+        }
+        let (is_exec, is_contended, commands) = (byte(4)? == 1, byte(5)? == 1, requests.collect());
+        let changed = (byte(7)? == 1).then(ChangedKeys::default);
+        let (id, db) = (number(8)?, byte(0)?);
+        Some(TransactionRequest {
+            id,
+            db,
+            levels,
+            resp,
+            is_exec,
+            is_contended,
+            user,
+            watched,
+            commands,
+            changed,
+        })
+    }
+
+    /// Encodes the receipts of its writes, then the changed keys if the sender tracks them, then `reply`. The keys form a request: an empty
+    /// argument, and each key after its database number.
+    fn encode_reply(&self, cx: &CommandContext, reply: &Reply, out: &mut Vec<u8>) {
+        cx.take_receipts().encode(out);
+        if let Some(changed) = &self.changed {
+            let mut args = vec![Vec::new()];
+            args.extend(changed.borrow().iter().map(|(db, key)| [&[*db], &key[..]].concat()));
+            put_request(out, args.iter().map(Vec::as_slice));
+        }
+        reply.write(&mut Writer::new(out, self.resp));
+    }
+
+    /// Takes in what [`encode_reply`](TransactionRequest::encode_reply) has made.
+    fn decode_reply(&self, cx: &CommandContext, mut bytes: Vec<u8>) -> Reply {
+        let Ok((acknowledgements, rest)) = Acknowledgements::decode(&bytes) else {
+            return outcome_unknown(cx);
+        };
+        cx.add_receipts(acknowledgements.receipts());
+        bytes.drain(..bytes.len() - rest.len());
+        let Some(changed) = &self.changed else { return parse_raw_reply(bytes) };
+        let Some((args, reply)) = split_request(&mut Parser::new(), &bytes) else {
+            return OUTCOME_UNKNOWN.into();
+        };
+        changed.replace(
+            args.from(0).filter_map(<[u8]>::split_first).map(|(db, key)| (*db, key.to_vec())).collect(),
+        );
+        parse_raw_reply(reply.to_vec())
+    }
+}
+
+/// The reply to a job whose node has not replied. The job may have written, so `WAIT` can no longer count any replica.
+fn outcome_unknown(cx: &CommandContext) -> Reply {
+    cx.add_receipts([Receipt::UNKNOWN]);
+    OUTCOME_UNKNOWN.into()
+}
+
+/// The reply to a command whose user may have been allowed it when it was queued.
+fn no_longer_allowed(denied: Denied) -> Reply {
+    let reason = match denied {
+        Denied::Command => "no permission to execute the command or subcommand",
+        Denied::Key(_) => "no permission to touch the specified keys",
+        Denied::Channel(_) => "no permission to access one of the channels used as arguments",
+    };
+    let text = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
+                command is no longer allowed for the following reason:";
+    Reply::Error(format!("{text} {reason}").into())
+}
+
+/// The request that `bytes` begin with, and what follows it.
+fn split_request<'a>(parser: &mut Parser, bytes: &'a [u8]) -> Option<(Arguments, &'a [u8])> {
+    let limits = Limits { bulk_bytes_max: usize::MAX, ..Limits::DEFAULT };
+    let Parsed::Request { consumed } = parser.parse(bytes, &limits).ok()? else { return None };
+    Some((parser.args(bytes).to_owned(), bytes.get(consumed..)?))
+}
+
+pub(super) fn put_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<Item = &'a [u8]>) {
+    let writer = &mut Writer::new(out, Resp::Two);
+    writer.array(args.len());
+    args.for_each(|arg| writer.bulk(arg));
+}
+
+/// A reply that another node has written.
+fn parse_raw_reply(bytes: Vec<u8>) -> Reply {
+    match bytes.strip_prefix(b"-") {
+        // So that it counts as one.
+        Some(error) => Reply::Error(String::from_utf8_lossy(error.trim_ascii_end()).into_owned().into()),
+        None if matches!(&bytes[..], b"_\r\n" | b"$-1\r\n") => Reply::Null,
+        None if bytes == b"*-1\r\n" => Reply::NullArray,
+        None => Reply::Raw(bytes),
+    }
+}
+
+/// Runs one command of a transaction.
+pub async fn run_command(cx: &CommandContext, command: &'static Command, arguments: &Arguments) -> Reply {
+    if let Some(error) = cx.transaction().and_then(|transaction| transaction.aborted_by()) {
+        return error.into();
+    }
+    let args = arguments.args();
+    let running = async {
+        match command.handler {
+            Handler::Task(run) => run(cx, arguments).await.unwrap_or_else(Reply::from),
+            Handler::Immediate(run) => cx
+                .with_immediate_context(|cx| run(cx, args).unwrap_or_else(Reply::from))
+                .unwrap_or(Reply::Null),
+            Handler::Subcommands => table::wrong_arity(command),
+        }
+    };
+    let is_notified =
+        cx.node().config.load().notify_keyspace_events.is_enabled() && command.flags.contains("write");
+    if is_notified {
+        let written = notifications::written(command, args, cx.db());
+        Box::pin(notifications::observe(cx, written, running)).await
+    } else {
+        running.await
+    }
+}
+
+impl Connections {
+    /// Runs commands for a client of `requester`.
+    pub(super) fn run_forwarded_request(
+        self: Rc<Self>,
+        worker: &Rc<Worker>,
+        requester: RequestOrigin,
+        bytes: &[u8],
+    ) {
+        let (worker, rpc) = (Rc::clone(worker), RpcRequest::decode(bytes));
+        let txn = if rpc.is_none() { TransactionRequest::decode(bytes) } else { None };
+        tokio::task::spawn_local(async move {
+            let mut out = Vec::new();
+            if let Some(rpc) = rpc {
+                out = rpc.run(&worker, &self).await;
+            }
+            if let Some(txn) = txn {
+                let cx = CommandContext::without_connection(Rc::clone(&worker), self, txn.db, txn.levels)
+                    .with_user(txn.user);
+                let txn = Rc::new(txn);
+                let reply = match requester {
+                    RequestOrigin::Peer { link, request } => {
+                        with_keepalives(&worker, (link, request), run_forwarded(&cx, &txn)).await
+                    }
+                    RequestOrigin::Worker(_) => transaction::run(&cx, &txn).await,
+                };
+                txn.encode_reply(&cx, &reply, &mut out);
+            }
+            match requester {
+                RequestOrigin::Peer { link, request } => {
+                    worker.step(|tick| tick.shell.respond(link, &Message::RpcReply { request, bytes: &out }));
+                }
+                // Its client may be gone.
+                RequestOrigin::Worker(sender) => drop(sender.send(out)),
+            }
+        });
+    }
+}
+
+/// Runs a job from another node, which may know the job's user before this node does.
+async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Reply {
+    let users = &cx.shared().users;
+    if txn.user.is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
+        return Reply::error(format!("UNAVAILABLE {}", users_unknown_reason(cx.node())));
+    }
+    transaction::run(cx, txn).await
+}
+
+/// Waits for `txn`, and says now and then that it goes on.
+async fn with_keepalives(
+    worker: &Rc<Worker>,
+    (link, request): (LinkId, RequestId),
+    txn: impl Future<Output = Reply>,
+) -> Reply {
+    let mut txn = std::pin::pin!(txn);
+    loop {
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut txn).await {
+            Ok(reply) => return reply,
+            Err(_) => worker.step(|tick| tick.shell.respond(link, &Message::InProgress { request })),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use gyre_cluster::level::{Consistency, Quorums};
+
+    #[test]
+    fn a_transaction_request_round_trips_through_encoding() {
+        let version = Version { hlc: Hlc(1), node: u64::MAX };
+        let record = Record::from_register(version, None, Some(b"v"));
+        let now = UnixMillis(1);
+        let levels = Levels { read: Consistency::One, write: Consistency::All, quorums: Quorums::Strict };
+        let mut txn = TransactionRequest {
+            id: u64::MAX,
+            db: 255,
+            levels,
+            resp: Resp::Three,
+            is_exec: true,
+            is_contended: true,
+            user: Some(UserId(u64::MAX)),
+            changed: Some(ChangedKeys::default()),
+            watched: vec![
+                WatchedKey::new(3, b"a\r\n", &record, now),
+                WatchedKey::new(0, b"", &Record::ABSENT, now),
+            ],
+            commands: vec![["SET", "k", ""].into_iter().collect(), ["GET", "k"].into_iter().collect()],
+        };
+        assert_eq!(TransactionRequest::decode(&txn.encode()), Some(txn.clone()));
+        (txn.watched, txn.commands, txn.is_exec, txn.user) = (Vec::new(), Vec::new(), false, None);
+        assert_eq!(TransactionRequest::decode(&txn.encode()), Some(txn.clone()));
+        let bytes = txn.encode();
+        for length in 0..bytes.len() {
+            assert_eq!(TransactionRequest::decode(&bytes[..length]), None, "{length}");
+        }
+    }
+
+    #[test]
+    fn a_watched_key_must_be_unchanged_and_unexpired() {
+        let version = Version { hlc: Hlc(1), node: 1 };
+        let record = Record::from_register(version, Some(UnixMillis(10)), Some(b"v"));
+        let is_unchanged = |watched: &WatchedKey, record: &Record, now| {
+            watched.is_unchanged(record, UnixMillis(now), Version::ZERO)
+        };
+        let watched = WatchedKey::new(0, b"k", &record, UnixMillis(9));
+        assert!(is_unchanged(&watched, &record, 9) && !is_unchanged(&watched, &record, 10));
+        assert!(!is_unchanged(&watched, &Record::ABSENT, 9));
+        assert!(is_unchanged(&WatchedKey::new(0, b"k", &record, UnixMillis(10)), &record, 11));
+    }
+
+    #[test]
+    fn a_flush_does_not_change_a_watched_key_that_is_absent() {
+        let (version, now) = (Version { hlc: Hlc(1), node: 1 }, UnixMillis(9));
+        let deleted = Record::from_register(version, None, None);
+        let watched = WatchedKey::new(0, b"k", &deleted, now);
+        assert!(watched.is_unchanged(&Record::ABSENT, now, Version::ZERO));
+        let flush_version = Version { hlc: Hlc(2), node: 1 };
+        assert!(watched.is_unchanged(&deleted.apply_flush_version(flush_version), now, flush_version));
+        assert!(!WatchedKey::new(0, b"k", &Record::ABSENT, now).is_unchanged(&deleted, now, flush_version));
+    }
+}

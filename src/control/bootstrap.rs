@@ -1,0 +1,129 @@
+//! Cluster membership during bootstrap and join: installs the topology, sends it to each newly connected
+//! peer, and replies to join requests.
+//!
+//! Later changes spread by gossip, because broadcasting them to all peers would send gigabytes in a cluster
+//! of a thousand nodes.
+
+use std::rc::Rc;
+
+use gyre_cluster::bootstrap::{BootstrapMessage, BootstrapOptions, handle_fresh_node};
+use gyre_cluster::coordinator::LinkId;
+use gyre_cluster::handshake::AuthenticatedPeer;
+use gyre_cluster::message::Message;
+use gyre_cluster::node::NodeId;
+use gyre_cluster::topology::Topology;
+use gyre_storage::StorageError;
+
+use crate::identity;
+use crate::worker::node::Node;
+use crate::worker::{Tick, Worker};
+
+/// The bootstrap options of a node that does not yet belong to a cluster.
+pub(super) fn options(node: &Node) -> Result<BootstrapOptions, StorageError> {
+    let config = node.config.load();
+    Ok(BootstrapOptions {
+        member: node.member(),
+        cluster_name: config.cluster_name.clone(),
+        replication_factor: u8::try_from(config.replication_factor).unwrap_or(u8::MAX),
+        seeds: config.seeds.clone(),
+        settle_ms: config.bootstrap_settle_ms,
+        random: rand::random(),
+        has_data: identity::has_data(&node.store)?,
+    })
+}
+
+/// Makes this node a member of the cluster of `topology`, under its current address. `lost_incarnation` is set if the
+/// node reclaims its identity after losing its disk; it then continues with an incarnation above that one.
+pub(super) fn join(node: &Node, mut topology: Topology, lost_incarnation: Option<u64>) {
+    if let Some(incarnation) = lost_incarnation {
+        tracing::warn!(
+            incarnation,
+            "this node was a member, but its data directory is empty: it rejoins under its previous ID, and has no data yet"
+        );
+        if let Err(error) = node.identity.advance_past(&node.store, incarnation, &topology.plan.rings().joint)
+        {
+            return node.stop_with_error(&format!("cannot store the incarnation: {error}"));
+        }
+    }
+    if let Err(error) = topology.renew(&node.member()) {
+        return node.stop_with_error(&format!("cannot update this node's entry in the topology: {error}"));
+    }
+    for db in 0..=u8::MAX {
+        // Keep the store's flush versions, so that flushed keys stay deleted when a copied data directory
+        // becomes a new cluster.
+        topology.raise_flush_version(db, node.store.flush_version(db));
+    }
+    let (members, id) = (topology.members.len(), topology.cluster_id);
+    match node.install_topology(|_| Some(topology)) {
+        Ok(_) => {
+            let share_percent = node.ring().ownership(node.id).replica_share() * 100.0;
+            let share = format!("{share_percent:.1} %");
+            tracing::info!(
+                members,
+                cluster = format!("{id:032x}"),
+                share,
+                "this node is a member of the cluster"
+            );
+            if share_percent == 0.0 {
+                tracing::info!(
+                    "this node is joining: it serves clients while it receives its share of the data"
+                );
+            }
+        }
+        Err(error) => node.stop_with_error(&format!("cannot store the topology: {error}")),
+    }
+}
+
+/// Handles a bootstrap message from a new node, on a node that is already a cluster member.
+pub(super) fn handle_message(worker: &Rc<Worker>, from: NodeId, link: LinkId, bytes: &[u8]) {
+    let message = match BootstrapMessage::decode(bytes) {
+        Ok(message) => message,
+        Err(error) => {
+            return tracing::warn!(peer = %from, %error, "rejected a malformed bootstrap message");
+        }
+    };
+    let mut reply = None;
+    let stored = worker.node().install_topology(|current| {
+        let mut topology = current?.clone();
+        let (changed, response) = handle_fresh_node(&mut topology, from, &message);
+        reply = response;
+        changed.any().then_some(topology)
+    });
+    match (stored, reply) {
+        (Ok(_), Some(reply)) => worker.step(|tick| {
+            let clock = tick.node.clock.now();
+            tick.shell.outboxes.respond(link, &Message::Bootstrap { bytes: &encoded(&reply) }, clock);
+        }),
+        (Ok(_), None) => {}
+        (Err(error), _) => tracing::error!(%error, "cannot store the topology"),
+    }
+}
+
+fn send(tick: &mut Tick<'_>, to: NodeId, message: &BootstrapMessage) {
+    let clock = tick.node.clock.now();
+    // Without a connection the message is dropped; it is retransmitted later.
+    tick.shell.outboxes.send(to, &Message::Bootstrap { bytes: &encoded(message) }, clock);
+}
+
+fn encoded(message: &BootstrapMessage) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    message.encode(&mut bytes);
+    bytes
+}
+
+/// Sends the topology to a newly connected `peer`. Gossip would do so if the topologies differ, but not for
+/// an expired member or a node started from a stale data directory. Such a node must learn its status before
+/// the others accept its messages.
+pub(super) fn send_topology(worker: &Rc<Worker>, peer: &AuthenticatedPeer) {
+    let topology = worker.node().topology.load();
+    let Some(topology) = topology.as_ref() else { return };
+    let id = peer.identity.node;
+    worker.step(|tick| {
+        let (clock, bytes) = (tick.node.clock.now(), topology.encode());
+        tick.shell.outboxes.send(id, &Message::Topology { bytes: &bytes }, clock);
+        if peer.identity.cluster_id == 0 {
+            // A node that lost its disk must learn of this cluster before it bootstraps a new one.
+            send(tick, id, &BootstrapMessage::Formed { cluster_id: topology.cluster_id });
+        }
+    });
+}

@@ -1,0 +1,187 @@
+//! Writes of rows with large values.
+//!
+//! Each is committed in its own batch on a blocking thread, so that the event loop keeps serving other
+//! requests and answering pings. The writes are serialized: they occupy only one disk thread, and small
+//! writes do not have to wait for memtable flushes. A requester that waits for such a row receives progress
+//! notifications. Rows commute, so their order does not matter.
+
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use gyre_cluster::coordinator::{Shell as _, Ticket};
+use gyre_cluster::message::Message;
+use gyre_cluster::node::NodeId;
+use gyre_storage::{
+    Batch, Body, Cell, KeyRef, REPEATED_NAME_BYTES_MAX, Row, StorageError, Store, UnixMillis, Version,
+};
+
+use crate::peer::link::time_to_store;
+use crate::peer::shared_buffers::SharedBuffers;
+use crate::worker::tick::{blocking, reason};
+use crate::worker::{Worker, maintenance};
+
+/// Size from which a value counts as large. One event-loop iteration commits hundreds of smaller ones in a
+/// few milliseconds.
+pub const LARGE_VALUE_BYTES: usize = 128 << 10;
+
+/// A row with a [large](LARGE_VALUE_BYTES) body: a string, one element, or a patch of very many elements.
+pub struct LargeRow {
+    ticket: Ticket,
+    db: u8,
+    key: Vec<u8>,
+    cell: Cell,
+    version: Version,
+    expiry: Option<UnixMillis>,
+    value: Bytes,
+    /// The nodes for which to store a hint with the row.
+    hints: Vec<NodeId>,
+}
+
+impl LargeRow {
+    /// Converts `row` if it is large, or else returns `None`.
+    pub fn of(ticket: Ticket, row: &Row<'_>, buffers: &mut SharedBuffers) -> Option<LargeRow> {
+        let Body::Value(value) = row.body else { return None };
+        (value.len() + row.repeated_name_bytes() >= LARGE_VALUE_BYTES).then(|| LargeRow {
+            ticket,
+            db: row.key.db,
+            key: row.key.key.to_vec(),
+            cell: row.cell,
+            version: row.version,
+            expiry: row.expiry,
+            value: buffers.share(value),
+            hints: Vec::new(),
+        })
+    }
+
+    /// Adds a hint for `target` to be stored with the row. Returns `false` if `key` and `missed` refer to
+    /// another row.
+    pub fn hint(&mut self, target: NodeId, key: KeyRef<'_>, missed: Version) -> bool {
+        let is_own = (key.db, key.key, missed) == (self.db, &self.key[..], self.version);
+        if is_own {
+            self.hints.push(target);
+        }
+        is_own
+    }
+
+    /// Commits the row.
+    fn commit(&self, store: &Store) -> Result<(), StorageError> {
+        let key = KeyRef::new(self.db, &self.key);
+        let LargeRow { cell, version, expiry, .. } = *self;
+        let mut batch = store.batch();
+        let row = Row { key, cell, version, expiry, body: Body::Value(&self.value) };
+        if row.repeated_name_bytes() > REPEATED_NAME_BYTES_MAX {
+            // Only a repair is this large: a client's write, which must be atomic, is rejected at this limit.
+            store.push_in_parts(&mut batch, row.patched_rows())?;
+        } else {
+            batch.push_shared(&row, Arc::new(self.value.clone()));
+        }
+        for target in &self.hints {
+            store.hint(&mut batch, target.0, key, version);
+        }
+        store.commit_with_backpressure(&mut batch)
+    }
+}
+
+/// Interval between progress notifications to a waiting requester.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Awaits the given future. While `has_progress` reports progress, periodically notifies the requester of `ticket`, which
+/// restarts its timeout.
+pub async fn with_progress<T>(
+    worker: &Rc<Worker>,
+    ticket: Ticket,
+    mut has_progress: impl FnMut() -> bool,
+    future: impl Future<Output = T>,
+) -> T {
+    let mut future = pin!(future);
+    loop {
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut future).await {
+            return result;
+        }
+        if has_progress() {
+            worker.step(|tick| match ticket {
+                Ticket::Op(request) | Ticket::Versions(request) => {
+                    tick.core.extend_deadline(request, tick.now.mono);
+                }
+                Ticket::Peer { link, request, .. } | Ticket::CasAccepted { link, request, .. } => {
+                    tick.shell.respond(link, &Message::InProgress { request });
+                }
+                Ticket::Transaction(_) | Ticket::LogDeletion(_) | Ticket::Ignored => {}
+            });
+        }
+    }
+}
+
+/// Stores `row` after the large rows queued before it, and reports the result to the coordinator.
+pub async fn store(worker: Rc<Worker>, row: LargeRow) {
+    let store = Arc::clone(&worker.node().store);
+    let (ticket, hash, clock) = (row.ticket, KeyRef::new(row.db, &row.key).hash64(), row.version.hlc);
+    let (node, mut before) = (Arc::clone(worker.node()), 0);
+    let mut has_new_commits = || std::mem::replace(&mut before, node.store.commits()) != before;
+    has_new_commits();
+    let guard =
+        with_progress(&worker, ticket, &mut has_new_commits, worker.node().large_row_lock.lock()).await;
+    if let Ticket::Op(request) = ticket {
+        let time = time_to_store(row.value.len());
+        worker.step(|guard| guard.core.extend_deadline(request, guard.now.mono + time));
+    }
+    let touched = node.wait_queues.touched(std::iter::once(hash));
+    let result = with_progress(&worker, ticket, has_new_commits, blocking(move || row.commit(&store))).await;
+    node.wait_queues.committed(&node.store, worker.now().wall, touched);
+    drop(guard);
+    if let Err(error) = &result {
+        maintenance::log_error(error, "commit");
+        maintenance::announce_state(worker.node());
+    }
+    worker.step(|guard| match result {
+        Ok(()) if guard.node.store.may_have_newer_rmw(hash, clock) => {
+            guard.core.applied_superseded(guard.shell, guard.now, ticket);
+        }
+        result => {
+            let stored = result.map_err(|error| reason(&error));
+            guard.core.applied(guard.shell, guard.now, ticket, stored);
+        }
+    });
+}
+
+/// Commits `batch`, a large transaction log entry, serialized with the large rows, and reports the result to
+/// the coordinator.
+pub async fn log(worker: Rc<Worker>, ticket: Ticket, mut batch: Batch) {
+    let store = Arc::clone(&worker.node().store);
+    let guard = worker.node().large_row_lock.lock().await;
+    let result = blocking(move || store.commit_with_backpressure(&mut batch)).await;
+    drop(guard);
+    if let Err(error) = &result {
+        maintenance::log_error(error, "commit");
+        maintenance::announce_state(worker.node());
+    }
+    worker.step(|guard| {
+        guard.core.applied(guard.shell, guard.now, ticket, result.map_err(|error| reason(&error)));
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::{ElementId, ElementKind, Hlc, Patch};
+
+    use super::*;
+
+    #[test]
+    fn a_large_row_is_committed_to_its_original_cell() {
+        let store = Store::in_memory();
+        let mut patch = Patch::default();
+        for number in 0..9_u8 {
+            patch.put(ElementId::named(ElementKind::Set, &[number]), &[number; LARGE_VALUE_BYTES / 8], b"");
+        }
+        let version = Version { hlc: Hlc(5), node: 1 };
+        let (key, body) = (KeyRef::new(0, b"set"), Body::Value(&patch.into_bytes()));
+        let row = Row { key, cell: Cell::Patch, version, expiry: None, body };
+        let large = LargeRow::of(Ticket::Ignored, &row, &mut SharedBuffers::default()).unwrap();
+        large.commit(&store).unwrap();
+        let record = store.read(key).unwrap();
+        assert_eq!(record.elements().map(|elements| elements.len(ElementKind::Set)), Some(9));
+    }
+}

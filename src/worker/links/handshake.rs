@@ -1,0 +1,187 @@
+//! The peer handshake: drives the pure [`Handshake`] state machine over a socket.
+
+use std::io;
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use gyre_cluster::handshake::{AuthenticatedPeer, ClusterSecret};
+use gyre_cluster::handshake::{
+    Handshake, HandshakeError, NodeIdentity, Nonce, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN,
+};
+use gyre_cluster::node::NodeId;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::net::NetStream;
+use crate::worker::Worker;
+use crate::worker::links::{fencing, owner};
+use crate::worker::node::Node;
+use crate::worker::tick::blocking;
+
+/// Timeout of the whole handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The reason why a peer connection was not established.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConnectError {
+    /// The handshake protocol rejected the other side.
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    /// The peer is an expired member that has not yet discarded its data, so none of its data may be
+    /// accepted.
+    #[error("the peer was down for longer than tombstone-grace and must rejoin empty: its data is rejected")]
+    ExpiredMember,
+    /// Another process with the peer's ID is connected but unresponsive. The peer may be its successor or a
+    /// duplicate.
+    #[error("another process with the peer's node ID may still be running")]
+    PreviousProcessUnresponsive,
+    /// Another process with the peer's ID is alive.
+    #[error(
+        "the peer is a second process with the ID of a live node, and must shut down: its data directory is a copy of that node's"
+    )]
+    DuplicateProcess,
+    /// A link to that node already exists, so this one is redundant.
+    #[error("already connected to node {0}")]
+    AlreadyConnected(NodeId),
+    /// The cluster has seen an incarnation of this node that its data directory has no record of.
+    #[error("this node is running on a stale copy of its data directory")]
+    StaleDataDirectory,
+    /// The peer is unauthenticated, and could bypass the ACL.
+    #[error(
+        "the peer runs as another Unix user and is not authenticated: set the same cluster-secret on all nodes"
+    )]
+    OtherUser,
+    /// The connection failed.
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    /// The other side timed out.
+    #[error("the peer did not finish the handshake in {} s", HANDSHAKE_TIMEOUT.as_secs())]
+    TimedOut,
+}
+
+/// The identity that this node presents to its peers.
+pub(super) fn identity(node: &Node) -> NodeIdentity {
+    NodeIdentity {
+        cluster_name: node.config.load().cluster_name.clone(),
+        cluster_id: node.topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id),
+        node: node.id,
+        incarnation: node.incarnation(),
+        instance: node.instance,
+        uptime_ms: u64::try_from(node.uptime().as_millis()).unwrap_or(u64::MAX),
+        versions: (PROTOCOL_VERSION_MIN, PROTOCOL_VERSION_MAX),
+    }
+}
+
+/// Performs the handshake on an outbound connection. Returns the peer and the bytes received after the
+/// handshake. Aborts if the remote node satisfies `is_redundant`.
+pub(super) async fn outbound(
+    stream: &mut NetStream,
+    worker: &Rc<Worker>,
+    is_redundant: &dyn Fn(NodeId) -> bool,
+) -> Result<(AuthenticatedPeer, BytesMut), ConnectError> {
+    let (node, mut out) = (worker.node(), Vec::new());
+    let worker_index = u16::try_from(worker.index).unwrap_or(u16::MAX);
+    let mut handshake = Handshake::dial(&identity(node), worker_index, &secret(node), nonce(), &mut out);
+    let (peer, rest) = with_timeout(run(stream, node, &mut handshake, out, is_redundant)).await?;
+    if fencing::is_duplicate(worker, &peer).await? {
+        return Err(ConnectError::DuplicateProcess);
+    }
+    // Must be checked before any request or reply is exchanged.
+    if !fencing::check_own_incarnation(node, peer.last_seen_incarnation).await {
+        return Err(ConnectError::StaleDataDirectory);
+    }
+    Ok((peer, rest))
+}
+
+/// Performs the handshake on an inbound connection.
+pub(super) async fn inbound(
+    stream: &mut NetStream,
+    worker: &Rc<Worker>,
+) -> Result<(AuthenticatedPeer, BytesMut), ConnectError> {
+    let node = worker.node();
+    let secondary = ClusterSecret(node.config.load().cluster_secret_secondary.expose().as_bytes().to_vec());
+    let mut handshake = Handshake::accept(&identity(node), node.client_workers(), &secret(node), nonce())
+        .with_alternate_secret(secondary);
+    let (peer, rest) = with_timeout(run(stream, node, &mut handshake, Vec::new(), &|_| false)).await?;
+    let mut out = Vec::new();
+    if fencing::is_duplicate(worker, &peer).await? {
+        handshake.reject(&mut out);
+        send(stream, &out).await?;
+        return Err(ConnectError::DuplicateProcess);
+    }
+    if !fencing::check_own_incarnation(node, peer.last_seen_incarnation).await {
+        return Err(ConnectError::StaleDataDirectory);
+    }
+    handshake.welcome(&mut out);
+    send(stream, &out).await?;
+    Ok((peer, rest))
+}
+
+/// Applies the handshake timeout to `future`.
+pub(super) async fn with_timeout<T>(
+    future: impl Future<Output = Result<T, ConnectError>>,
+) -> Result<T, ConnectError> {
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, future).await.unwrap_or(Err(ConnectError::TimedOut))
+}
+
+async fn run(
+    stream: &mut NetStream,
+    node: &Node,
+    handshake: &mut Handshake,
+    mut out: Vec<u8>,
+    is_redundant: &dyn Fn(NodeId) -> bool,
+) -> Result<(AuthenticatedPeer, BytesMut), ConnectError> {
+    let mut buffer = BytesMut::new();
+    loop {
+        send(stream, &out).await?;
+        out.clear();
+        if stream.read_buf(&mut buffer).await? == 0 {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+        let progress = handshake.receive(&buffer, &|id| fencing::latest_incarnation(node, id), &mut out);
+        if let Some(id) = handshake.claimed_node_id().filter(|id| is_redundant(*id)) {
+            return Err(ConnectError::AlreadyConnected(id));
+        }
+        // Send the output even on failure, so that the peer learns why it was rejected.
+        send(stream, &out).await?;
+        out.clear();
+        if let Err(error @ HandshakeError::IdInUse { .. }) = &progress {
+            node.stop_with_error(&error.to_string());
+        }
+        let progress = progress?;
+        buffer.advance(progress.consumed);
+        if let Some(peer) = progress.peer {
+            check_owner(stream, node).await?;
+            return Ok((peer, buffer));
+        }
+    }
+}
+
+/// Rejects an unauthenticated peer, unless it could access all data anyway.
+async fn check_owner(stream: &NetStream, node: &Node) -> Result<(), ConnectError> {
+    let config = node.config.load_full();
+    let is_authenticated = config.has_peer_authentication() || !config.peer_secret().is_empty();
+    if is_authenticated || !node.restricts_anonymous.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    let (local, remote) = (stream.socket().local_addr()?, stream.socket().peer_addr()?);
+    if blocking(move || owner::is_own_user(local, remote)).await {
+        Ok(())
+    } else {
+        Err(ConnectError::OtherUser)
+    }
+}
+
+async fn send(stream: &mut NetStream, bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+fn secret(node: &Node) -> ClusterSecret {
+    ClusterSecret(node.config.load().peer_secret().expose().as_bytes().to_vec())
+}
+
+fn nonce() -> Nonce {
+    rand::random()
+}

@@ -1,0 +1,97 @@
+//! Store maintenance: syncs the store and checks disk space once per second. Changes of the store's state
+//! (failed, full, writable again) are announced once to the workers, to peers and in the log.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use gyre_cluster::control::ControlInput;
+use gyre_cluster::gossip::StoreHealth;
+use gyre_storage::{DiskStats, FsyncPolicy, StorageError};
+
+use crate::worker::node::Node;
+
+/// Interval of the disk space check, and of write-ahead log syncs under `appendfsync everysec`.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The store state that was last announced.
+#[derive(Default)]
+pub struct AnnouncedStoreState {
+    /// A [`StoreHealth`].
+    state: AtomicU8,
+    /// Whether disk space is low.
+    is_low: AtomicBool,
+}
+
+/// Runs the maintenance loop of `node`'s store until `stop` is set.
+pub fn run(node: &Node, stop: &AtomicBool) {
+    while !stop.load(Ordering::Acquire) {
+        thread::park_timeout(INTERVAL);
+        let config = node.config.load();
+        node.store.maintain(config.disk_reserve as u64);
+        if config.appendfsync == FsyncPolicy::EverySecond {
+            // A failure changes the store's state, which is announced below.
+            let _ = node.store.sync();
+        }
+        announce_state(node);
+        let disk = node.store.disk();
+        if node.announced_store_state.is_low.swap(disk.is_low(), Ordering::AcqRel) != disk.is_low()
+            && !disk.is_full
+        {
+            match warning(node) {
+                Some(warning) => tracing::warn!("{warning}"),
+                None => tracing::info!(free = disk.free, "the disk has enough free space again"),
+            }
+        }
+    }
+}
+
+/// Announces the store's state if it has changed. Cheap otherwise.
+pub fn announce_state(node: &Node) {
+    let state = StoreHealth::of(&node.store);
+    let announced = &node.announced_store_state.state;
+    if announced.load(Ordering::Acquire) == state as u8
+        || announced.swap(state as u8, Ordering::AcqRel) == state as u8
+    {
+        return;
+    }
+    match (state, node.store.poisoned()) {
+        (StoreHealth::Healthy, _) => {
+            tracing::info!("the disk has free space again: this node accepts writes");
+        }
+        (_, Some(error)) => {
+            tracing::error!(%error, "the store has failed: this node acknowledges no writes until it is restarted");
+        }
+        _ => tracing::error!("{}", warning(node).unwrap_or_default()),
+    }
+    node.on_every_worker(|worker| {
+        worker.step(|tick| tick.core.set_store(StoreHealth::of(&tick.node.store)));
+    });
+    node.notify_control(ControlInput::Tick);
+}
+
+/// A warning for the operator if the disk is full or nearly full.
+pub fn warning(node: &Node) -> Option<String> {
+    let disk = node.store.disk();
+    let DiskStats { free, reserve, is_full, .. } = disk;
+    let dir = node.config.load().dir.display().to_string();
+    let message = match (is_full, disk.is_low()) {
+        (true, _) => "the disk is full: this node rejects all writes except deletes until space is freed",
+        (false, true) => {
+            "the disk will soon be full: this node rejects writes once free space is below disk-reserve"
+        }
+        (false, false) => return None,
+    };
+    Some(format!("{message} ({dir}: {} MiB free, disk-reserve {} MiB)", free >> 20, reserve >> 20))
+}
+
+/// Logs a failed store operation. Uses debug level if the store is known to be failed or full, which was
+/// already logged, or if the slot is [incomplete](StorageError::Incomplete), which other replicas cover.
+pub fn log_error(error: &StorageError, operation: &str) {
+    match error {
+        StorageError::Poisoned { .. } | StorageError::Full { .. } | StorageError::Incomplete => {
+            tracing::debug!(%error, "cannot {operation}");
+        }
+        error => tracing::error!(%error, "cannot {operation}"),
+    }
+}

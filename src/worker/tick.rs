@@ -1,0 +1,306 @@
+//! The end of an event-loop iteration: deliver outcomes, commit the batch, flush the sockets.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use gyre_cluster::coordinator::Ticket;
+use gyre_cluster::message::{Reason, ScanRange};
+use gyre_cluster::topology::Databases;
+use gyre_storage::{PREFETCH_KEYS_MAX, Projection, Record, SlotSet, StorageError};
+
+use crate::worker::shell::{BatchEntry, DiskRead, wants_versions};
+use crate::worker::start::DISK_THREADS_MAX;
+use crate::worker::{Tick, Worker, large, maintenance};
+
+/// Maximum number of deliver-and-commit rounds before a flush. Each round's outcomes may unblock further
+/// requests.
+const ROUNDS_MAX: usize = 64;
+/// Target duration of the batch of disk reads given to one thread.
+const READ_BATCH_DURATION: Duration = Duration::from_micros(300);
+
+impl Worker {
+    /// The task that ends each event-loop iteration. Never returns.
+    pub(super) async fn run_tick_loop(self: Rc<Self>) {
+        loop {
+            self.tick_wakeup.notified().await;
+            // The iteration may already have been ended early because it was full.
+            if self.is_tick_end_due.get() {
+                self.end_tick();
+            }
+        }
+    }
+
+    /// Waits until the current iteration's rows are committed and its messages sent.
+    pub async fn tick_ended(&self) {
+        while self.is_tick_end_due.get() {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Ends the current iteration if it is full, so that peers can work on its requests while this worker
+    /// reads the remaining input.
+    pub fn end_tick_if_full(self: &Rc<Self>) {
+        if self.state.borrow().shell.is_full() {
+            self.end_tick();
+        }
+    }
+
+    fn end_tick(self: &Rc<Self>) {
+        self.is_tick_end_due.set(false);
+        for _ in 0..ROUNDS_MAX {
+            self.within_tick(|tick| {
+                self.deliver(tick);
+                self.clients.resume(tick);
+                grant_locks(tick);
+                commit(tick);
+            });
+            if self.is_idle() {
+                break;
+            }
+        }
+        if !self.is_idle() {
+            self.schedule_tick_end();
+        }
+        self.persist_clock();
+        self.spawn_disk_io();
+        self.flush();
+        self.wake_timer();
+    }
+
+    /// Raises the durable clock mark above every assigned timestamp before those are sent, even if no row is
+    /// stored locally. After a restart, the node therefore never assigns a timestamp below an acknowledged
+    /// one.
+    ///
+    /// A poisoned store cannot persist the mark. The node then relies on the time that a majority of members
+    /// agrees on after the restart being past the timestamps that it assigned as a coordinator.
+    fn persist_clock(&self) {
+        if self.control_plane.get().is_some() {
+            // The control plane assigns no timestamps, and must not block on the disk.
+            return;
+        }
+        if let Err(error) = self.node.store.persist_clock(self.node.clock.now()) {
+            tracing::debug!(%error, "cannot persist the clock's upper bound");
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        !self.clients.may_resume() && self.state.borrow().shell.is_idle()
+    }
+
+    /// Delivers outcomes to their sessions.
+    fn deliver(&self, tick: &mut Tick<'_>) {
+        let mut finished = std::mem::take(&mut tick.shell.finished);
+        for ((index, sequence), outcome, receipt) in finished.drain(..) {
+            self.clients.complete(index, sequence, &outcome, receipt, tick);
+        }
+        if tick.shell.finished.is_empty() {
+            tick.shell.finished = finished;
+        }
+    }
+
+    /// Moves this iteration's disk I/O to the blocking thread pool.
+    fn spawn_disk_io(self: &Rc<Self>) {
+        let (reads, scans, counts, large_rows, large_log_entries, flush_versions) = {
+            let shell = &mut self.state.borrow_mut().shell;
+            let shell = &mut *shell;
+            (
+                std::mem::take(&mut shell.disk_reads),
+                std::mem::take(&mut shell.scans),
+                std::mem::take(&mut shell.counts),
+                std::mem::take(&mut shell.large_rows),
+                std::mem::take(&mut shell.large_log_entries),
+                std::mem::take(&mut shell.flush_versions),
+            )
+        };
+        let (mut reads, deferred_reads) =
+            reads.into_iter().partition::<Vec<_>, _>(|read| self.has_reply_capacity(read.ticket));
+        for read in deferred_reads {
+            tokio::task::spawn_local(read_after_backpressure(Rc::clone(self), read));
+        }
+        // Adjacent reads of one key share a record.
+        reads.sort_by_key(|read| read.key.key().hash64());
+        // Waking a thread costs more than a read from the page cache, so fast reads are batched. Slow reads
+        // are spread over threads to run in parallel.
+        let reads_per_batch =
+            usize::try_from(READ_BATCH_DURATION.as_micros() / self.read_latency.get().as_micros().max(1));
+        let batch_size = reads.len().div_ceil(DISK_THREADS_MAX).max(reads_per_batch.unwrap_or(1));
+        let mut reads = reads.into_iter();
+        while reads.len() > 0 {
+            let reads = reads.by_ref().take(batch_size).collect();
+            tokio::task::spawn_local(read_from_disk(Rc::clone(self), reads));
+        }
+        for (ticket, range) in scans {
+            tokio::task::spawn_local(scan(Rc::clone(self), ticket, range));
+        }
+        for (ticket, slots) in counts {
+            tokio::task::spawn_local(count(Rc::clone(self), ticket, slots));
+        }
+        for row in large_rows {
+            tokio::task::spawn_local(large::store(Rc::clone(self), row));
+        }
+        for (ticket, batch) in large_log_entries {
+            tokio::task::spawn_local(large::log(Rc::clone(self), ticket, batch));
+        }
+        for (ticket, databases, version) in flush_versions {
+            tokio::task::spawn_local(set_flush_version(Rc::clone(self), ticket, databases, version));
+        }
+    }
+
+    fn flush(self: &Rc<Self>) {
+        self.clients.flush(self);
+        let state = &mut *self.state.borrow_mut();
+        state.shell.flush();
+        if let Some(published) = self.node.statistics.get(self.index) {
+            published.lock().clone_from(state.core.statistics());
+        }
+    }
+}
+
+/// Resumes the operations that were granted a lock. Each reads its key next, so the keys are prefetched in
+/// groups to overlap the memory latency.
+fn grant_locks(tick: &mut Tick<'_>) {
+    for group in std::mem::take(&mut tick.shell.locked).chunks(PREFETCH_KEYS_MAX) {
+        tick.node.store.prefetch(group.iter().map(|(_, key_hash)| *key_hash));
+        for &(op, key_hash) in group {
+            tick.core.locked(tick.shell, tick.now, op, key_hash);
+        }
+    }
+}
+
+/// Commits the iteration's rows as one batch, and reports the result to the coordinator.
+fn commit(tick: &mut Tick<'_>) {
+    if tick.shell.batch_entries.is_empty() {
+        return;
+    }
+    let touched = tick.node.wait_queues.touched(tick.shell.batch.hashes());
+    let result = tick.node.store.commit(&mut tick.shell.batch);
+    tick.node.wait_queues.committed(&tick.node.store, tick.now.wall, touched);
+    maintenance::announce_state(tick.node);
+    let mut entries = std::mem::take(&mut tick.shell.batch_entries);
+    let is_behind = |(hash, clock)| result.is_ok() && tick.node.store.may_have_newer_rmw(hash, clock);
+    for BatchEntry { ticket, string } in entries.drain(..) {
+        if ticket != Ticket::Ignored && string.is_some_and(is_behind) {
+            tick.core.applied_superseded(tick.shell, tick.now, ticket);
+        } else {
+            tick.core.applied(tick.shell, tick.now, ticket, result.as_ref().copied().map_err(reason));
+        }
+    }
+    if tick.shell.batch_entries.is_empty() {
+        tick.shell.batch_entries = entries;
+    }
+}
+
+async fn read_after_backpressure(worker: Rc<Worker>, read: DiskRead) {
+    worker.wait_for_reply_capacity(read.ticket).await;
+    read_from_disk(worker, vec![read]).await;
+}
+
+/// A batch of disk reads delivers its records once they take this much memory, and then continues.
+const READ_BATCH_BYTES_MAX: usize = 16 << 20;
+
+async fn read_from_disk(worker: Rc<Worker>, reads: Vec<DiskRead>) {
+    let mut reads = reads.into_iter();
+    while reads.len() > 0 {
+        let store = Arc::clone(&worker.node().store);
+        let (found, elapsed, rest) = blocking(move || {
+            let (started, mut bytes) = (Instant::now(), 0);
+            let mut found: Vec<(DiskRead, Option<Option<Record>>)> = Vec::with_capacity(reads.len());
+            while let Some(read) = reads.as_slice().first() {
+                let is_same = |earlier: &DiskRead| {
+                    earlier.key.key() == read.key.key()
+                        && wants_versions(earlier.ticket) == wants_versions(read.ticket)
+                };
+                let record = match found.last() {
+                    Some((earlier, record)) if is_same(earlier) => record.clone(),
+                    _ if bytes >= READ_BATCH_BYTES_MAX => break,
+                    _ => {
+                        let record = store.read_unless_large(read.key.key(), !wants_versions(read.ticket));
+                        let record = ok_or_log(record, "read from disk");
+                        bytes += record.iter().flatten().map(Record::bytes).sum::<usize>();
+                        record
+                    }
+                };
+                found.extend(reads.next().map(|read| (read, record)));
+            }
+            (found, started.elapsed(), reads)
+        })
+        .await;
+        reads = rest;
+        worker.read_latency.set(elapsed / u32::try_from(found.len()).unwrap_or(u32::MAX).max(1));
+        worker.step(|tick| {
+            for (read, found) in found {
+                match found {
+                    Some(None) => drop(tokio::task::spawn_local(read_large(Rc::clone(&worker), read))),
+                    found => tick.core.local_record(tick.shell, tick.now, read.ticket, found.flatten()),
+                }
+            }
+        });
+    }
+}
+
+/// Reads a large collection that is not in memory. A read that will not wait for it is notified at once, and
+/// the collection is loaded for later reads if it fits.
+async fn read_large(worker: Rc<Worker>, DiskRead { ticket, key }: DiskRead) {
+    let store = Arc::clone(&worker.node().store);
+    if key.key().projection == Projection::WholeIfReady {
+        worker.step(|tick| tick.core.too_large(tick.shell, tick.now, ticket));
+        ok_or_log(blocking(move || store.warm(key.key())).await, "load a large collection");
+        return;
+    }
+    let read = blocking(move || ok_or_log(store.read(key.key()), "read from disk"));
+    let found = large::with_progress(&worker, ticket, || true, read).await;
+    worker.step(|tick| tick.core.local_record(tick.shell, tick.now, ticket, found));
+}
+
+async fn scan(worker: Rc<Worker>, ticket: Ticket, range: ScanRange) {
+    let store = Arc::clone(&worker.node().store);
+    let now = worker.now().wall;
+    let ScanRange { db, from, end, keys_max, bytes_max } = range;
+    let read = move || store.live_keys(db, from, end, keys_max as usize, bytes_max as usize, now);
+    let page = ok_or_log(blocking(read).await, "scan keys");
+    worker.step(|tick| tick.core.scanned(tick.shell, tick.now, ticket, page));
+}
+
+async fn count(worker: Rc<Worker>, ticket: Ticket, slots: SlotSet) {
+    let store = Arc::clone(&worker.node().store);
+    let now = worker.now().wall;
+    let counts = ok_or_log(blocking(move || store.count_keys(&slots, now)).await, "count keys");
+    worker.step(|tick| tick.core.counted(tick.shell, tick.now, ticket, counts));
+}
+
+/// Maps a storage error to the reason reported to the requester of a write.
+pub fn reason(error: &StorageError) -> Reason {
+    match error {
+        StorageError::Full { .. } => Reason::LOCAL_DISK_FULL,
+        _ => Reason::Storage,
+    }
+}
+
+/// Returns the value of `result`, or logs its error.
+fn ok_or_log<T>(result: Result<T, StorageError>, operation: &'static str) -> Option<T> {
+    result.inspect_err(|error| maintenance::log_error(error, operation)).ok()
+}
+
+async fn set_flush_version(
+    worker: Rc<Worker>,
+    ticket: Ticket,
+    databases: Databases,
+    version: gyre_storage::Version,
+) {
+    let node = Arc::clone(worker.node());
+    let stored = blocking(move || node.raise_flush_versions(databases, version)).await;
+    let stored = stored.map_err(|error| {
+        maintenance::log_error(&error, "store the flush version");
+        reason(&error)
+    });
+    worker.step(|tick| tick.core.applied(tick.shell, tick.now, ticket, stored));
+}
+
+/// Runs `work` on a thread that may block on disk I/O.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}

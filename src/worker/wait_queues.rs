@@ -1,0 +1,290 @@
+//! Wait queues for blocking commands such as `BLPOP`. A key's primary keeps the FIFO queue of its waiters.
+//!
+//! A woken waiter keeps its queue position while it retries its command. The next waiter is woken when the
+//! key changes (for example, by the first waiter's pop) or when the first leaves the queue, but not by both
+//! events, because two concurrent retries could overtake each other. A waiter that loses the race to another
+//! client returns to its old position.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use gyre_storage::{ElementKind, Hlc, KeyRef, Record, Store, UnixMillis};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// The condition that a blocked client waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WaitCondition {
+    /// The key must be a collection of this kind.
+    pub kind: ElementKind,
+    /// For stream readers: the [newest entry](newest_entry) must differ from this one. All such readers are
+    /// woken together.
+    pub last_seen_entry: Option<u64>,
+}
+
+impl WaitCondition {
+    /// Whether `record` satisfies the condition.
+    fn is_met_by(self, record: &Record, now: UnixMillis) -> bool {
+        record.kind(now) == Some(self.kind)
+            && self.last_seen_entry.is_none_or(|seen| seen != newest_entry(record))
+    }
+}
+
+/// A value that identifies the newest entry of a stream; 0 if the stream is empty.
+pub fn newest_entry(record: &Record) -> u64 {
+    let newest = record
+        .elements()
+        .and_then(|all| all.nth(ElementKind::StreamEntry, all.len(ElementKind::StreamEntry).checked_sub(1)?));
+    newest.map_or(0, |entry| entry.version.hlc.0)
+}
+
+/// A queue position: the time at which the client began to wait, and a unique sequence number.
+type QueuePosition = (Hlc, u64);
+
+struct BlockedClient {
+    db: u8,
+    key: Vec<u8>,
+    condition: WaitCondition,
+    /// `None` once the waiter has been woken.
+    wake: Option<oneshot::Sender<()>>,
+}
+
+/// The wait queue of one key.
+#[derive(Default)]
+struct WaitQueue {
+    waiters: BTreeMap<QueuePosition, BlockedClient>,
+    /// The consuming waiter that was woken last and is still queued, and the digest of the record for which
+    /// it was woken.
+    woken_consumer: Option<(QueuePosition, Option<u64>)>,
+}
+
+/// All waiters on this node, by key hash.
+#[derive(Default)]
+pub struct WaitQueues {
+    keys: Mutex<HashMap<u64, WaitQueue>>,
+    count: AtomicUsize,
+    next: AtomicU64,
+    /// Remote waiters (clients of other nodes), by ID. Dropping the sender removes the waiter from its queue.
+    remote_waiters: Mutex<HashMap<u64, oneshot::Sender<()>>>,
+}
+
+/// The keys of a pending commit that have waiters.
+pub struct TouchedKeys {
+    hashes: BTreeSet<u64>,
+    /// The next waiter sequence number. Waiters from this number on may have checked their key before the
+    /// commit.
+    next: u64,
+}
+
+impl WaitQueues {
+    /// Joins the queue of `key` to wait for `condition`, behind all waiters with an earlier `since`.
+    pub fn join<'a>(
+        &'a self,
+        store: &'a Store,
+        now: UnixMillis,
+        key: KeyRef<'_>,
+        condition: WaitCondition,
+        since: Hlc,
+    ) -> WaitQueueEntry<'a> {
+        let (sender, woken) = oneshot::channel();
+        let (hash, position) = (key.hash64(), (since, self.next.fetch_add(1, Ordering::SeqCst)));
+        let blocked = BlockedClient { db: key.db, key: key.key.to_vec(), condition, wake: Some(sender) };
+        self.count.fetch_add(1, Ordering::SeqCst);
+        let mut keys = self.keys.lock();
+        let queue = keys.entry(hash).or_default();
+        queue.waiters.insert(position, blocked);
+        // The data may have arrived since the client checked. Do not wake for an uncached record: it may
+        // never be cached, and the waiter would retry forever.
+        if store
+            .try_read(key)
+            .is_ok_and(|record| record.is_some_and(|record| condition.is_met_by(&record, now)))
+        {
+            queue.wake(store, now);
+        }
+        WaitQueueEntry { queues: self, hash, position, store, now, woken }
+    }
+
+    /// Registers the remote waiter with the unique ID `waiter_id`. The receiver completes when the waiter is
+    /// [canceled](WaitQueues::cancel_remote).
+    pub fn register_remote(&self, waiter_id: u64) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.remote_waiters.lock().insert(waiter_id, sender);
+        receiver
+    }
+
+    /// Cancels a remote waiter.
+    pub fn cancel_remote(&self, waiter_id: u64) {
+        self.remote_waiters.lock().remove(&waiter_id);
+    }
+
+    /// Selects the keys in `hashes` that have waiters. Must be called before the commit.
+    pub fn touched(&self, hashes: impl Iterator<Item = u64>) -> TouchedKeys {
+        let next = self.next.load(Ordering::SeqCst);
+        if self.count.load(Ordering::SeqCst) == 0 {
+            return TouchedKeys { hashes: BTreeSet::new(), next };
+        }
+        let keys = self.keys.lock();
+        // Deduplicate: several rows of one key must wake only one waiter.
+        let hashes: BTreeSet<u64> = hashes.filter(|hash| keys.contains_key(hash)).collect();
+        TouchedKeys { hashes, next }
+    }
+
+    /// After a commit, wakes the waiters that it may have unblocked.
+    pub fn committed(&self, store: &Store, now: UnixMillis, TouchedKeys { hashes, next }: TouchedKeys) {
+        if hashes.is_empty() && next == self.next.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut keys = self.keys.lock();
+        for hash in hashes {
+            if let Some(queue) = keys.get_mut(&hash) {
+                queue.wake(store, now);
+            }
+        }
+        let is_late = |queue: &WaitQueue| queue.waiters.keys().any(|(_, number)| *number >= next);
+        keys.values_mut().filter(|queue| is_late(queue)).for_each(|queue| queue.wake(store, now));
+    }
+}
+
+impl WaitQueue {
+    /// Wakes all matching non-consuming readers, or the first consuming waiter. Does nothing if a consumer
+    /// was already woken for the same record.
+    fn wake(&mut self, store: &Store, now: UnixMillis) {
+        let Some(first) = self.waiters.values().next() else { return };
+        // If the record is not in memory, the waiters must check for themselves.
+        let record = store.try_read(KeyRef::new(first.db, &first.key)).ok().flatten();
+        let digest = record.as_ref().map(Record::digest);
+        let is_empty = record.as_ref().is_some_and(|record| record.kind(now).is_none());
+        if is_empty || self.woken_consumer.is_some_and(|(_, seen)| seen == digest) {
+            return;
+        }
+        for (position, BlockedClient { condition, wake, .. }) in &mut self.waiters {
+            if record.as_ref().is_none_or(|record| condition.is_met_by(record, now))
+                && let Some(wake) = wake.take()
+            {
+                let _ = wake.send(());
+                if condition.last_seen_entry.is_none() {
+                    self.woken_consumer = Some((*position, digest));
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// A position in a wait queue, released on drop.
+pub struct WaitQueueEntry<'a> {
+    queues: &'a WaitQueues,
+    hash: u64,
+    position: QueuePosition,
+    store: &'a Store,
+    now: UnixMillis,
+    /// Completes when the waiter should retry its command.
+    pub woken: oneshot::Receiver<()>,
+}
+
+impl Drop for WaitQueueEntry<'_> {
+    fn drop(&mut self) {
+        let mut keys = self.queues.keys.lock();
+        if let Some(queue) = keys.get_mut(&self.hash) {
+            queue.waiters.remove(&self.position);
+            if queue.woken_consumer.take_if(|(woken_consumer, _)| *woken_consumer == self.position).is_some()
+            {
+                queue.wake(self.store, self.now);
+            }
+            if queue.waiters.is_empty() {
+                keys.remove(&self.hash);
+            }
+        }
+        self.queues.count.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::{Body, Cell, ElementId, MemoryDisk, Patch, Row, StoreOptions, Version};
+
+    use super::*;
+
+    const NOW: UnixMillis = UnixMillis(1_000);
+    const LIST: WaitCondition = WaitCondition { kind: ElementKind::List, last_seen_entry: None };
+
+    fn push(queues: &WaitQueues, store: &Store, clock: u64, key: &[u8], kind: ElementKind) {
+        let mut patch = Patch::default();
+        patch.put(ElementId { kind, raw: clock.into() }, b"", b"x");
+        let (key, patch) = (KeyRef::new(0, key), patch.into_bytes());
+        let version = Version { hlc: Hlc(clock), node: 1 };
+        let mut batch = store.batch();
+        batch.push(&Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) });
+        let touched = queues.touched(batch.hashes());
+        store.commit(&mut batch).unwrap();
+        queues.committed(store, NOW, touched);
+    }
+
+    fn is_woken(waiter: &WaitQueueEntry<'_>) -> bool {
+        !waiter.woken.is_empty()
+    }
+
+    #[test]
+    fn the_longest_waiting_client_is_woken_first() {
+        let (queues, store) = (WaitQueues::default(), Store::in_memory());
+        let join = |condition, since| queues.join(&store, NOW, KeyRef::new(0, b"k"), condition, Hlc(since));
+        let (late, early) = (join(LIST, 9), join(LIST, 3));
+        let other = join(WaitCondition { kind: ElementKind::SortedSet, last_seen_entry: None }, 1);
+        push(&queues, &store, 1, b"elsewhere", ElementKind::List);
+        assert!(!is_woken(&late) && !is_woken(&early) && !is_woken(&other));
+        push(&queues, &store, 2, b"k", ElementKind::List);
+        assert!(!is_woken(&late) && is_woken(&early) && !is_woken(&other));
+        drop((early, late));
+        // The list is not empty, so a new waiter is woken at once.
+        assert!(is_woken(&join(LIST, 10)));
+        drop(other);
+        assert!(queues.keys.lock().is_empty() && queues.count.load(Ordering::SeqCst) == 0);
+    }
+
+    #[test]
+    fn the_next_waiter_is_woken_by_a_change_or_by_the_first_leaving_but_not_by_both() {
+        let (queues, store) = (WaitQueues::default(), Store::in_memory());
+        let join = |since| queues.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(since));
+        let (first, second) = (join(1), join(2));
+        // A duplicate row is not a change.
+        push(&queues, &store, 1, b"k", ElementKind::List);
+        push(&queues, &store, 1, b"k", ElementKind::List);
+        let third = join(3);
+        assert!(is_woken(&first) && !is_woken(&second) && !is_woken(&third));
+        push(&queues, &store, 2, b"k", ElementKind::List);
+        assert!(is_woken(&second));
+        drop(first);
+        assert!(!is_woken(&third));
+        drop(second);
+        assert!(is_woken(&third));
+    }
+
+    #[test]
+    fn a_new_waiter_is_not_woken_for_an_uncached_record() {
+        let queues = WaitQueues::default();
+        let store = Store::open_memory(
+            &MemoryDisk::new(),
+            &StoreOptions { row_cache_bytes: 0, large_elements: 0, ..StoreOptions::new("") },
+        )
+        .unwrap();
+        push(&queues, &store, 1, b"k", ElementKind::Set);
+        assert_eq!(store.try_read(KeyRef::new(0, b"k")).unwrap(), None);
+        assert!(!is_woken(&queues.join(&store, NOW, KeyRef::new(0, b"k"), LIST, Hlc(1))));
+    }
+
+    #[test]
+    fn all_stream_readers_are_woken_by_the_next_entry() {
+        let (queues, store, key) = (WaitQueues::default(), Store::in_memory(), KeyRef::new(0, b"k"));
+        push(&queues, &store, 1, b"k", ElementKind::Stream);
+        push(&queues, &store, 1, b"k", ElementKind::StreamEntry);
+        let seen = newest_entry(&store.read(key).unwrap());
+        let condition = WaitCondition { kind: ElementKind::Stream, last_seen_entry: Some(seen) };
+        let readers = [1, 2].map(|since| queues.join(&store, NOW, key, condition, Hlc(since)));
+        assert!(readers.iter().all(|reader| !is_woken(reader)));
+        // Consumer group metadata does not wake readers.
+        push(&queues, &store, 2, b"k", ElementKind::Stream);
+        assert!(readers.iter().all(|reader| !is_woken(reader)));
+        push(&queues, &store, 3, b"k", ElementKind::StreamEntry);
+        assert!(readers.iter().all(is_woken));
+    }
+}

@@ -1,0 +1,179 @@
+//! Access recency and frequency of keys, for LRU and LFU eviction.
+//!
+//! Redis stores these with each key. Gyre's keys are on disk, and a read must not write there. So it uses a
+//! set-associative table in memory, indexed by key hash, which evicts the least recently read keys. The table
+//! is approximate: one of two concurrent updates may be lost.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::key::Slot;
+use crate::version::UnixMillis;
+
+/// Associativity: a key can occupy any of this many cells, which fill one CPU cache line.
+const WAYS: usize = 8;
+/// A key's read count halves after this long without a read.
+const HALF_LIFE_SECONDS: u32 = 600;
+/// Maximum number of pending access reports. Further ones are dropped until the queue is drained.
+const REPORTS_MAX: usize = 1 << 16;
+
+/// A report that a key was just read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AccessReport {
+    /// As [`KeyRef::hash64`](crate::KeyRef::hash64).
+    pub hash: u64,
+    /// The key's recent read count.
+    pub reads: u16,
+}
+
+/// See the [module](self). Allocates and records nothing until it is [turned on](AccessStats::enable).
+#[derive(Debug, Default)]
+pub struct AccessStats {
+    buckets: OnceLock<Box<[Bucket]>>,
+    /// The current time in seconds since the Unix epoch; 0 while tracking is off.
+    second: AtomicU32,
+    reports: Mutex<Vec<(Slot, AccessReport)>>,
+}
+
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Bucket([AtomicU64; WAYS]);
+
+/// The content of a cell. An empty cell has `second` 0.
+#[derive(Clone, Copy, Debug, Default)]
+struct AccessEntry {
+    second: u32,
+    reads: u16,
+    /// Distinguishes the keys of a bucket.
+    tag: [u8; 2],
+}
+
+impl AccessStats {
+    /// Records reads with the time `now` until the next call. The first call allocates a table of `bytes`, at
+    /// eight bytes per key.
+    pub fn enable(&self, now: UnixMillis, bytes: usize) {
+        let buckets = (bytes / size_of::<Bucket>()).max(1);
+        self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
+        self.second.store(u32::try_from(now.0 / 1_000).unwrap_or(u32::MAX), Ordering::Relaxed);
+    }
+
+    /// Stops recording reads.
+    pub fn disable(&self) {
+        self.second.store(0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.second.load(Ordering::Relaxed) != 0
+    }
+
+    /// Records a local read of a key in `slot`.
+    pub(crate) fn record_read(&self, slot: Slot, hash: u64) {
+        let Some((before, after)) = self.update(hash, |reads| reads.saturating_add(1)) else { return };
+        if before.second != after.second || after.reads.is_power_of_two() {
+            let mut reports = self.reports.lock();
+            if reports.len() < REPORTS_MAX {
+                reports.push((slot, AccessReport { hash, reads: after.reads }));
+            }
+        }
+    }
+
+    /// Drains the reports for other replicas. A locally read key is reported once per second, and whenever
+    /// its count doubles.
+    pub fn take_reports(&self) -> Vec<(Slot, AccessReport)> {
+        std::mem::take(&mut self.reports.lock())
+    }
+
+    /// Records a read that another replica reported.
+    pub fn apply_report(&self, AccessReport { hash, reads }: AccessReport) {
+        self.update(hash, |own| own.max(reads));
+    }
+
+    /// The end of the second in which the key was last read, and its recent read count. For an unknown key,
+    /// second 0 and a count of 0.
+    pub(crate) fn get(&self, hash: u64) -> (UnixMillis, u16) {
+        let entry = self.find(hash).map(|(_, entry)| entry).unwrap_or_default();
+        (
+            UnixMillis(u64::from(entry.second) * 1_000 + 999),
+            entry.reads_at(self.second.load(Ordering::Relaxed)),
+        )
+    }
+
+    /// Returns the cell's content before and after the update.
+    fn update(&self, hash: u64, count: impl FnOnce(u16) -> u16) -> Option<(AccessEntry, AccessEntry)> {
+        let (second, (cell, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
+        let after = AccessEntry { second, reads: count(before.reads_at(second)), ..before };
+        cell.store(after.packed(), Ordering::Relaxed);
+        Some((before, after))
+    }
+
+    /// The key's cell, or the cell that it would replace.
+    fn find(&self, hash: u64) -> Option<(&AtomicU64, AccessEntry)> {
+        let buckets = self.buckets.get()?;
+        let Bucket(cells) = buckets.get(usize::try_from((hash >> u16::BITS) % buckets.len() as u64).ok()?)?;
+        let tag = AccessEntry::unpack(hash).tag;
+        let entries = || cells.iter().map(|cell| (cell, AccessEntry::unpack(cell.load(Ordering::Relaxed))));
+        entries().find(|(_, entry)| entry.tag == tag).or_else(|| {
+            let (oldest, _) = entries().min_by_key(|(_, entry)| (entry.second, entry.reads))?;
+            Some((oldest, AccessEntry { tag, ..AccessEntry::default() }))
+        })
+    }
+}
+
+impl AccessEntry {
+    fn unpack(cell: u64) -> AccessEntry {
+        let [a, b, c, d, second @ ..] = cell.to_le_bytes();
+        AccessEntry { tag: [a, b], reads: u16::from_le_bytes([c, d]), second: u32::from_le_bytes(second) }
+    }
+
+    fn packed(self) -> u64 {
+        u64::from(self.second) << 32 | u64::from(self.reads) << 16 | u64::from(u16::from_le_bytes(self.tag))
+    }
+
+    fn reads_at(self, second: u32) -> u16 {
+        self.reads.checked_shr(second.saturating_sub(self.second) / HALF_LIFE_SECONDS).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set_time(stats: &AccessStats, second: u64) {
+        stats.enable(UnixMillis(second * 1_000), 0);
+    }
+
+    #[test]
+    fn read_counts_decay_while_a_key_is_not_read() {
+        let stats = AccessStats::default();
+        set_time(&stats, 5);
+        (0..100).for_each(|_| stats.record_read(0, 7));
+        assert_eq!(stats.get(7), (UnixMillis(5_999), 100));
+        set_time(&stats, 5 + 2 * u64::from(HALF_LIFE_SECONDS));
+        assert_eq!(stats.get(7), (UnixMillis(5_999), 25));
+        assert_eq!(stats.get(8).1, 0);
+    }
+
+    #[test]
+    fn a_full_table_evicts_the_least_recently_read_key() {
+        let stats = AccessStats::default();
+        for (second, hash) in (1..).zip([1, 2, 3, 4, 5, 6, 7, 8, 1, 9]) {
+            set_time(&stats, second);
+            stats.record_read(0, hash);
+        }
+        assert_eq!([1, 2, 3, 9].map(|hash| stats.get(hash).1), [2, 0, 1, 1]);
+    }
+
+    #[test]
+    fn a_hot_key_causes_few_reports_and_received_reports_are_not_forwarded() {
+        let (local, remote) = (AccessStats::default(), AccessStats::default());
+        set_time(&local, 1);
+        set_time(&remote, 1);
+        (0..1_000).for_each(|_| local.record_read(0, 7));
+        let reports = local.take_reports();
+        assert_eq!(reports.len(), 10);
+        reports.into_iter().for_each(|(_, report)| remote.apply_report(report));
+        assert_eq!((remote.get(7).1, remote.take_reports()), (512, Vec::new()));
+    }
+}

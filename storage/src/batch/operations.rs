@@ -1,0 +1,51 @@
+//! Decoder for encoded write batches.
+
+use super::{HEADER_BYTES, TAG_DELETE, TAG_DELETE_FAMILY, TAG_PUT, TAG_PUT_FAMILY};
+use crate::encode::take_varint;
+use crate::error::StorageError;
+use crate::family::Family;
+
+/// One operation of an encoded batch: a put, or a deletion if `value` is `None`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Operation<'a> {
+    pub(crate) family: Family,
+    pub(crate) key: &'a [u8],
+    pub(crate) value: Option<&'a [u8]>,
+}
+
+/// Iterates over the operations of an encoded batch.
+pub(crate) fn operations(encoded: &[u8]) -> impl Iterator<Item = Result<Operation<'_>, StorageError>> {
+    let mut rest = encoded.get(HEADER_BYTES..).unwrap_or_default();
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+        let parsed = take_operation(rest);
+        rest = parsed.map_or(&[], |(_, after)| after);
+        Some(
+            parsed
+                .map(|(operation, _)| operation)
+                .ok_or_else(|| StorageError::corrupt("malformed write batch")),
+        )
+    })
+}
+
+fn take_operation(bytes: &[u8]) -> Option<(Operation<'_>, &[u8])> {
+    let (&tag, rest) = bytes.split_first()?;
+    let (family, rest) = match tag {
+        TAG_PUT | TAG_DELETE => (Family::Rows, rest),
+        TAG_PUT_FAMILY | TAG_DELETE_FAMILY => {
+            let (id, rest) = take_varint(rest)?;
+            (Family::ALL.into_iter().find(|family| *family as usize == id)?, rest)
+        }
+        _ => return None,
+    };
+    let (key_len, rest) = take_varint(rest)?;
+    let (key, rest) = rest.split_at_checked(key_len)?;
+    if matches!(tag, TAG_DELETE | TAG_DELETE_FAMILY) {
+        return Some((Operation { family, key, value: None }, rest));
+    }
+    let (value_len, rest) = take_varint(rest)?;
+    let (value, rest) = rest.split_at_checked(value_len)?;
+    Some((Operation { family, key, value: Some(value) }, rest))
+}

@@ -1,0 +1,127 @@
+//! A Bloom filter of the keys that the engine may have, so that most reads of absent keys skip the engine.
+//!
+//! This is a blocked Bloom filter (Putze, Sanders, Singler, "Cache-, Hash- and Space-Efficient Bloom
+//! Filters", 2007) whose blocks are single machine words: a lookup is one load, and an insertion is one
+//! atomic instruction. The price is accuracy: the false positive rate is about 3% at 13 bits per key, and
+//! about 13% at 6 bits. A false positive is read from the engine, as every key would be without a filter.
+//! Keys are never removed.
+//!
+//! The filter is usable once it contains every key of the engine: immediately if the engine was empty,
+//! otherwise after [`crate::Store::recount_step`] has scanned all keys.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use zerocopy::FromZeros;
+
+/// Number of bits that a key sets in its word.
+const BITS: u32 = 4;
+/// With fewer bits per key, the filter is too inaccurate to justify the scan of all keys.
+const BITS_PER_KEY_MIN: usize = 4;
+
+/// A set of key hashes with false positives.
+pub(super) struct KeyFilter {
+    /// The length is a power of two, or zero.
+    words: Box<[AtomicU64]>,
+    is_complete: AtomicBool,
+}
+
+impl KeyFilter {
+    /// Creates an empty, incomplete filter of at most `bytes_max` bytes.
+    pub(super) fn new(bytes_max: usize) -> KeyFilter {
+        let words = bytes_max / size_of::<AtomicU64>();
+        let words = if words == 0 { 0 } else { 1 << words.ilog2() };
+        // The OS zeroes the pages lazily. If the allocation fails, the filter is disabled.
+        let words = <[AtomicU64]>::new_box_zeroed_with_elems(words).unwrap_or_default();
+        KeyFilter { words, is_complete: AtomicBool::new(false) }
+    }
+
+    /// Whether the filter contains every key of the engine.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::SeqCst)
+    }
+
+    /// Records whether the filter contains every key of the engine.
+    pub(super) fn set_complete(&self, is_complete: bool) {
+        self.is_complete.store(is_complete && !self.words.is_empty(), Ordering::SeqCst);
+    }
+
+    /// The number of keys up to which the filter is useful.
+    pub(super) fn keys_max(&self) -> usize {
+        self.words.len() * 64 / BITS_PER_KEY_MIN
+    }
+
+    /// Whether the engine may have rows of a key with `hash`.
+    pub(super) fn may_contain(&self, hash: u64) -> bool {
+        !self.is_complete() || self.has_bits(hash)
+    }
+
+    /// Whether the bits of `hash` are set.
+    pub(super) fn has_bits(&self, hash: u64) -> bool {
+        let (word, mask) = self.locate(hash);
+        word.is_none_or(|word| word.load(Ordering::SeqCst) & mask == mask)
+    }
+
+    /// Sets the bits of `hash`. Returns whether all of them were already set.
+    pub(super) fn insert(&self, hash: u64) -> bool {
+        let (word, mask) = self.locate(hash);
+        word.is_none_or(|word| word.fetch_or(mask, Ordering::SeqCst) & mask == mask)
+    }
+
+    fn locate(&self, hash: u64) -> (Option<&AtomicU64>, u64) {
+        // Remix, so that all bits of the hash contribute; the cache selects stripes from only some of them.
+        let mixed =
+            hash.wrapping_mul(0xd6e8_feb8_6659_fd93).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
+        let mask = (0..BITS).fold(0, |mask, bit| mask | 1 << (mixed >> (6 * bit) & 63));
+        let index = (mixed >> 32) as usize & self.words.len().wrapping_sub(1);
+        (self.words.get(index), mask)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key::KeyRef;
+
+    fn hash(number: u64) -> u64 {
+        KeyRef::new(0, &number.to_le_bytes()).hash64()
+    }
+
+    #[test]
+    fn the_filter_has_no_false_negatives_and_few_false_positives() {
+        let filter = KeyFilter::new(1 << 20);
+        filter.set_complete(true);
+        for (bits, false_positives_max) in [(12, 400), (6, 1_600)] {
+            let keys = (8 << 20) / bits;
+            for key in 0..keys {
+                filter.insert(hash(key));
+            }
+            assert!((0..keys).all(|key| filter.may_contain(hash(key))));
+            let false_positives = (0..10_000).filter(|key| filter.may_contain(hash((1 << 40) + key))).count();
+            assert!(
+                false_positives < false_positives_max,
+                "{false_positives} false positives in 10,000 at {bits} bits per key"
+            );
+        }
+    }
+
+    #[test]
+    fn insert_reports_whether_the_key_was_already_present() {
+        let filter = KeyFilter::new(1 << 10);
+        assert!(!filter.insert(hash(1)));
+        assert!(filter.insert(hash(1)));
+    }
+
+    #[test]
+    fn incomplete_or_empty_filter_excludes_nothing() {
+        let filter = KeyFilter::new(1 << 10);
+        assert!(filter.may_contain(hash(1)));
+        filter.set_complete(true);
+        assert!(!filter.may_contain(hash(1)));
+        filter.set_complete(false);
+        assert!(filter.may_contain(hash(1)));
+        let disabled = KeyFilter::new(0);
+        disabled.set_complete(true);
+        assert!(disabled.may_contain(hash(1)) && disabled.insert(hash(1)));
+        assert_eq!(disabled.keys_max(), 0);
+    }
+}

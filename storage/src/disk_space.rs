@@ -1,0 +1,186 @@
+//! Free space monitoring: decides whether the store still accepts rows.
+//!
+//! A completely full disk stops more than writes: RocksDB cannot flush, compact or even open. So rows are
+//! rejected earlier, while the free space is below a *reserve*. Deletions and metadata records need almost no
+//! space, and may use the reserve. Memtable contents count as used space, because they have yet to be
+//! flushed.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+
+/// The default reserve is 1/N of the disk, capped at `RESERVE_BYTES_MAX`: enough for a flush and a
+/// compaction.
+const RESERVE_SHARE: u64 = 10;
+const RESERVE_BYTES_MAX: u64 = 2 << 30;
+/// Hysteresis: a full disk accepts rows again once the free space exceeds the reserve by 1/N, so that the
+/// state does not flip with each flush.
+const HYSTERESIS_SHARE: u64 = 4;
+/// An engine that ran out of space is reopened once 1/N of the reserve is free. Reopening flushes its log to
+/// SST files.
+const REOPEN_SHARE: u64 = 8;
+/// The operator is warned while the free space is below this multiple of the reserve.
+const LOW_RESERVES: u64 = 2;
+/// Free space is checked again after writing 1/N of the space above the reserve. The margin is needed because
+/// a row is written to both the log and an SST file, and a compaction may be running.
+const CHECK_SHARE: u64 = 4;
+/// Minimum number of bytes written between two checks.
+const CHECK_BYTES_MIN: u64 = 64 << 10;
+
+/// The size and free space of an engine's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DiskSpace {
+    /// Size in bytes.
+    pub(crate) size: u64,
+    /// Free bytes, minus those that the memtables will need.
+    pub(crate) free: u64,
+}
+
+impl DiskSpace {
+    /// No known limit.
+    pub(crate) const UNLIMITED: DiskSpace = DiskSpace { size: 0, free: u64::MAX };
+}
+
+/// The state of the disk at the last check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskStats {
+    /// Size of the file system in bytes; 0 if unknown, in which case the disk never counts as full.
+    pub size: u64,
+    /// Free bytes, minus those that the memtables will need.
+    pub free: u64,
+    /// Rows are rejected while fewer bytes than this are free.
+    pub reserve: u64,
+    /// Whether rows are being rejected.
+    pub is_full: bool,
+}
+
+impl DiskStats {
+    /// Whether the disk is full or nearly so: less than twice the reserve is free.
+    pub fn is_low(&self) -> bool {
+        self.size > 0 && (self.is_full || self.free < self.reserve.saturating_mul(LOW_RESERVES))
+    }
+
+    /// Whether there is enough free space to reopen an engine that ran out of it.
+    pub(crate) fn has_space_to_reopen(&self) -> bool {
+        self.free > self.reserve / REOPEN_SHARE
+    }
+
+    /// The state that follows `self` after measuring `space`.
+    fn next(&self, space: DiskSpace, reserve: u64) -> DiskStats {
+        let DiskSpace { size, free } = space;
+        let reserve = if reserve == 0 { (size / RESERVE_SHARE).min(RESERVE_BYTES_MAX) } else { reserve };
+        let required =
+            if self.is_full { reserve.saturating_add(reserve / HYSTERESIS_SHARE) } else { reserve };
+        DiskStats { size, free, reserve, is_full: free < required }
+    }
+}
+
+/// Tracks the free space on a store's disk.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceMonitor {
+    latest: Mutex<DiskStats>,
+    is_full: AtomicBool,
+    /// Whether the engine ran out of space and has not written successfully since.
+    is_out_of_space: AtomicBool,
+    /// Bytes written since the store was opened, and the count at which the next check is due.
+    written: AtomicU64,
+    next_check_at: AtomicU64,
+}
+
+impl SpaceMonitor {
+    /// Accounts for `bytes` that are about to be written. Returns whether a free space check is due.
+    pub(crate) fn record_write(&self, bytes: usize) -> bool {
+        let written = self.written.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+        written >= self.next_check_at.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    /// Records a measurement. A `reserve` of 0 selects the default, and `None` keeps the current one.
+    pub(crate) fn update(&self, space: DiskSpace, reserve: Option<u64>) -> DiskStats {
+        let mut latest = self.latest.lock();
+        *latest = latest.next(space, reserve.unwrap_or(latest.reserve));
+        self.is_full.store(latest.is_full || self.is_out_of_space(), Ordering::Release);
+        let above = latest.free.saturating_sub(latest.reserve);
+        let next = self.written.load(Ordering::Relaxed) + (above / CHECK_SHARE).max(CHECK_BYTES_MIN);
+        self.next_check_at.store(next, Ordering::Relaxed);
+        *latest
+    }
+
+    /// Records that the engine ran out of space, or has written successfully again.
+    pub(crate) fn set_out_of_space(&self, is_out_of_space: bool) {
+        let latest = self.latest.lock();
+        self.is_out_of_space.store(is_out_of_space, Ordering::Release);
+        self.is_full.store(latest.is_full || is_out_of_space, Ordering::Release);
+    }
+
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn stats(&self) -> DiskStats {
+        DiskStats { is_full: self.is_full(), ..*self.latest.lock() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn space(free: u64) -> DiskSpace {
+        DiskSpace { size: 1_000 * MIB, free: free * MIB }
+    }
+
+    #[test]
+    fn the_disk_is_full_below_the_reserve_and_recovers_with_hysteresis() {
+        let monitor = SpaceMonitor::default();
+        let is_full = |free| monitor.update(space(free), Some(40 * MIB)).is_full;
+        assert_eq!(
+            [900, 41, 40, 39, 40, 49, 50, 41].map(is_full),
+            [false, false, false, true, true, true, false, false]
+        );
+        assert!(monitor.stats().is_low() && !monitor.update(space(80), None).is_low());
+    }
+
+    #[test]
+    fn an_out_of_space_error_marks_the_disk_full_until_a_write_succeeds() {
+        let monitor = SpaceMonitor::default();
+        monitor.set_out_of_space(true);
+        assert!(
+            !monitor.update(space(900), Some(MIB)).is_full && monitor.is_full() && monitor.stats().is_full
+        );
+        monitor.set_out_of_space(false);
+        assert!(!monitor.is_full());
+    }
+
+    #[test]
+    fn the_default_reserve_is_a_tenth_of_the_disk_up_to_a_limit() {
+        let reserve = |size| DiskStats::default().next(DiskSpace { size, free: size }, 0).reserve;
+        assert_eq!([100 * MIB, 10_240 * MIB, 1 << 50].map(reserve), [10 * MIB, 1_024 * MIB, 2_048 * MIB]);
+    }
+
+    #[test]
+    fn free_space_is_rechecked_before_it_can_run_out() {
+        let monitor = SpaceMonitor::default();
+        assert!(monitor.record_write(1));
+        let mut free = 500 * MIB;
+        let mut checks = 0;
+        while !monitor.is_full() {
+            // Each row is written to the log and to an SST file.
+            free -= 2 * 10_000;
+            if monitor.record_write(10_000) {
+                monitor.update(DiskSpace { size: 1_000 * MIB, free }, Some(10 * MIB));
+                checks += 1;
+            }
+        }
+        assert!(free > 9 * MIB && checks < 100, "{free} {checks}");
+    }
+}

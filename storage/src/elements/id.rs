@@ -1,0 +1,108 @@
+//! Element IDs, which identify an element within its key, and the kinds of collections.
+
+/// The kind of collection that an element belongs to. A key has elements of several kinds only if two sides
+/// of a partition created different types. The first kind in this order then determines its type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum ElementKind {
+    /// Collection-wide metadata: the expiry at ID 0, and [trim watermarks](super::watermarks) at other IDs.
+    Metadata = 0,
+    Hash = 1,
+    Set = 2,
+    SortedSet = 3,
+    List = 4,
+    /// A chunk of a long string. Not a collection.
+    Chunk = 5,
+    /// One process's contribution to a [HyperLogLog](crate::hyperloglog), which clients see as a string.
+    Sketch = 6,
+    /// Stream metadata: the last ID, consumer groups, consumers and pending entries. An empty stream still
+    /// has its last ID.
+    Stream = 7,
+    /// An entry of a stream.
+    StreamEntry = 8,
+}
+
+impl ElementKind {
+    pub const COUNT: usize = 9;
+    pub(crate) const ALL: [ElementKind; ElementKind::COUNT] = [
+        ElementKind::Metadata,
+        ElementKind::Hash,
+        ElementKind::Set,
+        ElementKind::SortedSet,
+        ElementKind::List,
+        ElementKind::Chunk,
+        ElementKind::Sketch,
+        ElementKind::Stream,
+        ElementKind::StreamEntry,
+    ];
+
+    /// The kinds that are Redis key types.
+    pub const TYPES: [ElementKind; 5] =
+        [ElementKind::Hash, ElementKind::Set, ElementKind::SortedSet, ElementKind::List, ElementKind::Stream];
+
+    /// This kind's bit in a one-byte mask. Entries share the bit of their stream, because a projection that
+    /// omits one omits the other.
+    pub(crate) fn bit(self) -> u8 {
+        1 << (self as u8).min(ElementKind::Stream as u8)
+    }
+
+    /// Decodes a kind from its code in rows and messages.
+    pub fn from_code(code: u8) -> Option<ElementKind> {
+        ElementKind::ALL.get(usize::from(code)).copied()
+    }
+}
+
+/// An element ID: the hash of the name in hashes, sets and sorted sets, the push time in lists, and the entry
+/// ID in streams.
+// Packed, because alignment would add 16 bytes to each element.
+#[repr(Rust, packed(8))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ElementId {
+    pub kind: ElementKind,
+    pub raw: u128,
+}
+
+impl ElementId {
+    /// The ID of the row that holds the collection's expiry.
+    pub const EXPIRY: ElementId = ElementId { kind: ElementKind::Metadata, raw: 0 };
+
+    /// The smallest ID.
+    pub const FIRST: ElementId = ElementId::EXPIRY;
+
+    /// The ID of the element called `name`. The hash is cryptographic, so a client cannot construct colliding
+    /// names.
+    pub fn named(kind: ElementKind, name: &[u8]) -> ElementId {
+        let hash = blake3::hash(name);
+        let (head, _) = hash.as_bytes().split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));
+        ElementId { kind, raw: u128::from_be_bytes(*head) }
+    }
+
+    /// Appends the order-preserving encoding of the ID.
+    pub fn put(self, out: &mut Vec<u8>) {
+        out.push(self.kind as u8);
+        out.extend_from_slice(&self.raw.to_be_bytes());
+    }
+
+    /// Decodes consecutive IDs from `bytes`, skipping invalid ones.
+    pub fn decode_all(bytes: &[u8]) -> impl Iterator<Item = ElementId> {
+        let id = |bytes: &[u8; ID_BYTES]| {
+            let (&kind, raw) = bytes.split_first()?;
+            Some(ElementId {
+                kind: ElementKind::from_code(kind)?,
+                raw: u128::from_be_bytes(*raw.first_chunk()?),
+            })
+        };
+        bytes.as_chunks().0.iter().filter_map(id)
+    }
+
+    /// The upper 64 bits of the ID, which order a list, and the lower 64 bits.
+    pub fn halves(self) -> (u64, u64) {
+        let halves = self.raw.to_be_bytes();
+        let half =
+            |bytes: Option<&[u8]>| bytes.and_then(|half| half.try_into().ok()).map_or(0, u64::from_be_bytes);
+        (half(halves.get(..8)), half(halves.get(8..)))
+    }
+}
+
+/// Length of an [encoded element ID](ElementId::put).
+const ID_BYTES: usize = 17;

@@ -1,0 +1,352 @@
+//! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
+//!
+//! Each primary adds elements only at IDs that contain its [rank](ElementId::rank), which is its position in the
+//! key's preference list. It therefore knows all elements of that rank, and can write a [trim
+//! watermark](super::watermarks): a row that deletes all of them up to some ID, except for a list of retained
+//! ones. The watermark advances only over ranges with several tombstones per retained element. So a stream's
+//! size stays proportional to its live elements, even if an old one is never deleted.
+//!
+//! The exception is an entry whose ID the client chose: a primary of any rank may have added it, possibly on
+//! the other side of a network partition. The watermark of entries therefore carries a version vector
+//! ([`ObservedWrites`]), and removes only the entries and tombstones of other primaries that its author had seen.
+
+use std::collections::BTreeMap;
+
+use super::element::split_content;
+use super::watermarks::TrimWatermark;
+use super::{ElementId, ElementKind, Elements};
+use crate::version::{Hlc, Version};
+
+/// The rank of IDs that belong to no single primary. No trim watermark covers them, so their tombstones
+/// remain until tombstone GC. Primaries from this position in the preference list on also use this rank.
+pub const SHARED_RANK: u8 = 15;
+/// The bit position of the primary rank in the sequence number of a stream entry ID.
+pub const RANK_SHIFT: u32 = 32;
+
+/// Minimum number of tombstones before a trim is considered.
+const TOMBSTONES_MIN: u64 = 64;
+/// Minimum number of tombstones that a trim must remove for each live element that it retains.
+const TOMBSTONES_PER_RETAINED: usize = 4;
+
+/// The upper 64 bits of the element IDs of the watermark rows: for stream entries, and for stream metadata.
+const ENTRY_WATERMARK_TAG: u128 = 3;
+const METADATA_WATERMARK_TAG: u128 = 4;
+
+/// A new trim watermark for a stream, which makes the tombstones below it unnecessary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamTrim {
+    /// The element ID of the watermark's own row.
+    pub watermark_id: ElementId,
+    /// The highest raw element ID that the watermark covers.
+    pub up_to: u128,
+    /// Number of remaining tombstones, plus the live elements below the watermark. The next trim is
+    /// considered only once there are twice as many tombstones, which amortizes its cost.
+    pub remaining: u64,
+    /// The IDs of the live elements below the watermark, ascending. The trim does not delete them.
+    pub retained: Vec<ElementId>,
+    /// The writes of other primaries that it covers.
+    pub observed: ObservedWrites,
+}
+
+/// A version vector: the newest write of each primary rank and of each node that the author of a watermark had seen.
+///
+/// An entry records the rank that added it. A tombstone has only its version, and so the node that wrote it.
+pub type ObservedWrites = BTreeMap<WriteOrigin, Hlc>;
+
+/// The key of an entry of [`ObservedWrites`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WriteOrigin {
+    Rank(u8),
+    Node(u64),
+}
+
+impl WriteOrigin {
+    fn encode(self) -> [u8; ORIGIN_BYTES] {
+        let (tag, id) = match self {
+            WriteOrigin::Rank(rank) => (0, u64::from(rank)),
+            WriteOrigin::Node(node) => (1, node),
+        };
+        let mut bytes = [tag; ORIGIN_BYTES];
+        bytes[1..].copy_from_slice(&id.to_be_bytes());
+        bytes
+    }
+
+    fn decode([tag, id @ ..]: [u8; ORIGIN_BYTES]) -> WriteOrigin {
+        let [.., rank] = id;
+        if tag == 0 { WriteOrigin::Rank(rank) } else { WriteOrigin::Node(u64::from_be_bytes(id)) }
+    }
+}
+
+impl StreamTrim {
+    /// Whether the watermark covers `id`, so that deleting that element needs no tombstone.
+    pub fn covers(&self, id: ElementId) -> bool {
+        id.stream_watermark_id() == Some(self.watermark_id) && id.raw <= self.up_to
+    }
+
+    /// The content of the watermark's row, all big-endian: `added_up_to` u128, `remaining` u64, the length of
+    /// `observed` u16, its entries (tag u8, rank or node u64, clock u64), and each ID in `retained` u128.
+    pub(crate) fn content(&self) -> Vec<u8> {
+        let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
+        let mut content = self.up_to.to_be_bytes().to_vec();
+        content.extend_from_slice(&self.remaining.to_be_bytes());
+        content.extend_from_slice(&count.to_be_bytes());
+        for (origin, clock) in self.observed.iter().take(count.into()) {
+            content.extend_from_slice(&origin.encode());
+            content.extend_from_slice(&clock.0.to_be_bytes());
+        }
+        self.retained.iter().for_each(|id| content.extend_from_slice(&{ id.raw }.to_be_bytes()));
+        content
+    }
+
+    pub(super) fn is_valid_content(content: &[u8]) -> bool {
+        split_lists(content).is_some_and(|(_, retained)| retained.len() % RAW_ID_BYTES == 0)
+    }
+}
+
+const HEADER_BYTES: usize = 24;
+const RAW_ID_BYTES: usize = 16;
+const ORIGIN_BYTES: usize = 9;
+const OBSERVED_BYTES: usize = ORIGIN_BYTES + size_of::<u64>();
+
+/// Splits a watermark's content into its encoded version vector and its retained IDs.
+fn split_lists(content: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (count, lists) = content.get(HEADER_BYTES..)?.split_first_chunk()?;
+    lists.split_at_checked(usize::from(u16::from_be_bytes(*count)) * OBSERVED_BYTES)
+}
+
+impl TrimWatermark {
+    /// The highest raw element ID that the watermark covers.
+    fn end(&self) -> u128 {
+        self.content.first_chunk().map_or(0, |end| u128::from_be_bytes(*end))
+    }
+
+    /// See [`StreamTrim::remaining`].
+    fn remaining(&self) -> u64 {
+        let remaining = self.content.get(RAW_ID_BYTES..).and_then(<[u8]>::first_chunk);
+        remaining.map_or(0, |remaining| u64::from_be_bytes(*remaining))
+    }
+
+    fn observed(&self) -> impl Iterator<Item = (WriteOrigin, Hlc)> {
+        let (observed, _) = split_lists(&self.content).unwrap_or_default();
+        observed.as_chunks::<OBSERVED_BYTES>().0.iter().filter_map(|entry| {
+            Some((WriteOrigin::decode(*entry.first_chunk()?), Hlc(u64::from_be_bytes(*entry.last_chunk()?))))
+        })
+    }
+
+    /// Whether `id` is at or below this stream watermark, and is not one of its retained elements.
+    pub(super) fn has_trimmed(&self, id: ElementId) -> bool {
+        let (_, retained) = split_lists(&self.content).unwrap_or_default();
+        let retained = retained.as_chunks::<RAW_ID_BYTES>().0;
+        id.raw <= self.end() && retained.binary_search(&id.raw.to_be_bytes()).is_err()
+    }
+
+    /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a tombstone.
+    pub(super) fn has_observed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+        let rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
+        let is_author =
+            |origin| origin == WriteOrigin::Node(version.node) || Some(origin) == rank.map(WriteOrigin::Rank);
+        version.node == self.version.node
+            || rank.is_some() && rank == id.rank()
+            || self.observed().any(|(origin, newest)| is_author(origin) && version.hlc <= newest)
+    }
+}
+
+impl ElementId {
+    /// The rank of the primary that owns this stream element ID; `None` for a shared ID or another kind of
+    /// element.
+    pub fn rank(self) -> Option<u8> {
+        let rank = match self.kind {
+            ElementKind::StreamEntry => self.halves().1 >> RANK_SHIFT,
+            ElementKind::Stream => self.halves().1 & u64::from(SHARED_RANK),
+            _ => return None,
+        };
+        u8::try_from(rank).ok().filter(|rank| *rank < SHARED_RANK)
+    }
+
+    fn stream_watermark(kind: ElementKind, rank: u8) -> ElementId {
+        let tag = if kind == ElementKind::StreamEntry { ENTRY_WATERMARK_TAG } else { METADATA_WATERMARK_TAG };
+        ElementId { kind: ElementKind::Metadata, raw: tag << 64 | u128::from(rank) }
+    }
+
+    /// The ID of the watermark row that can cover this stream element, if any.
+    pub(super) fn stream_watermark_id(self) -> Option<ElementId> {
+        self.rank().map(|rank| ElementId::stream_watermark(self.kind, rank))
+    }
+
+    /// Whether this is the ID of a stream's watermark row.
+    pub(super) fn is_stream_watermark(self) -> bool {
+        self.kind == ElementKind::Metadata
+            && matches!(self.raw >> 64, ENTRY_WATERMARK_TAG | METADATA_WATERMARK_TAG)
+    }
+}
+
+impl Elements {
+    /// Computes the next trim watermark for the elements of `kind` that belong to the primary with `rank`.
+    /// Returns `None` if there are too few tombstones to justify a trim.
+    pub fn plan_stream_trim(&self, kind: ElementKind, rank: u8) -> Option<StreamTrim> {
+        let watermark_id = ElementId::stream_watermark(kind, rank);
+        let previous = self.watermarks.get(&watermark_id);
+        let tombstone_rank = |at| self.tombstones.rank(&ElementId { kind, raw: at });
+        let (first, end) = (tombstone_rank(0), tombstone_rank(u128::MAX));
+        if ((end - first) as u64)
+            < previous.map_or(0, TrimWatermark::remaining).saturating_mul(2).max(TOMBSTONES_MIN)
+        {
+            return None;
+        }
+        let is_own = |id: &ElementId| id.rank() == Some(rank);
+        let tombstones = self.tombstones.iter_from(first).take(end - first).map(|(id, _)| *id);
+        let tombstones: Vec<ElementId> = tombstones.filter(is_own).collect();
+        let live = || self.iter(kind, 0).map(|element| element.id).filter(is_own);
+        // The watermark must never move backward.
+        let already_trimmed = previous.map_or(0, TrimWatermark::end);
+        let (mut up_to, mut live_count, mut trimmed_count) = (already_trimmed, 0, 0);
+        for id in live().map(Some).chain([None]) {
+            trimmed_count += tombstones
+                .iter()
+                .skip(trimmed_count)
+                .take_while(|tombstones| id.is_none_or(|id| **tombstones < id))
+                .count();
+            if trimmed_count >= live_count * TOMBSTONES_PER_RETAINED
+                && let Some(last) = trimmed_count.checked_sub(1).and_then(|last| tombstones.get(last))
+            {
+                up_to = already_trimmed.max(last.raw);
+            }
+            live_count += 1;
+            if live_count * TOMBSTONES_PER_RETAINED > tombstones.len()
+                && id.is_none_or(|id| id.raw > already_trimmed)
+            {
+                break;
+            }
+        }
+        let retained: Vec<ElementId> = live().take_while(|id| id.raw <= up_to).collect();
+        let trimmed_count = tombstones.partition_point(|id| id.raw <= up_to);
+        let below = self.rank_of(ElementId { kind, raw: up_to });
+        let observed =
+            if kind == ElementKind::StreamEntry { self.observed(previous) } else { ObservedWrites::new() };
+        Some(StreamTrim {
+            watermark_id,
+            up_to,
+            remaining: (end - first - trimmed_count + below) as u64,
+            retained,
+            observed,
+        })
+    }
+
+    /// The version vector of this stream, which includes that of its `previous` watermark.
+    fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
+        // A stream's first elements are one for each rank, which every XADD of that rank rewrites.
+        let heads = self.iter(ElementKind::Stream, 0).map_while(|head| {
+            Some((u8::try_from(head.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, head.version))
+        });
+        let by_node = |version: Version| (WriteOrigin::Node(version.node), version.hlc);
+        let writes = heads
+            .flat_map(|(rank, version)| [(WriteOrigin::Rank(rank), version.hlc), by_node(version)])
+            .chain(self.tombstones.iter_from(0).map(|(_, version)| by_node(*version)))
+            .chain(
+                previous
+                    .into_iter()
+                    .flat_map(|watermark| watermark.observed().chain([by_node(watermark.version)])),
+            );
+        let mut observed = ObservedWrites::new();
+        for (origin, clock) in writes {
+            observed.entry(origin).and_modify(|newest| *newest = clock.max(*newest)).or_insert(clock);
+        }
+        observed
+    }
+
+    /// Drops the stream elements and tombstones that `watermark` supersedes.
+    pub(super) fn drop_trimmed_from_stream(&mut self, watermark: &TrimWatermark) {
+        let kind = if watermark.id.raw >> 64 == ENTRY_WATERMARK_TAG {
+            ElementKind::StreamEntry
+        } else {
+            ElementKind::Stream
+        };
+        let (first, last) = (ElementId { kind, raw: 0 }, ElementId { kind, raw: watermark.end() });
+        let live = self.live.iter_from(self.live.rank(&first));
+        let live = live.take_while(|element| element.id <= last);
+        let live =
+            live.filter(|element| self.is_trimmed(element.id, element.version, Some(&element.content)));
+        let live: Vec<ElementId> = live.map(|element| element.id).collect();
+        let tombstones = self
+            .tombstones
+            .iter_from(self.tombstones.rank(&first))
+            .copied()
+            .take_while(|(id, _)| *id <= last);
+        let tombstones: Vec<_> =
+            tombstones.filter(|(id, version)| self.is_trimmed(*id, *version, None)).collect();
+        live.into_iter().for_each(|id| self.remove_live(id));
+        tombstones.into_iter().for_each(|(id, _)| self.remove_tombstone(id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::elements::Patch;
+
+    fn version(clock: u64) -> Version {
+        Version { hlc: Hlc(clock), node: 1 }
+    }
+
+    fn apply(elements: &mut Elements, clock: u64, patch: Patch) {
+        let patch = patch.into_bytes();
+        for row in Patch::read(&patch, version(clock)).unwrap() {
+            elements.put(row.id, row.version, row.content);
+        }
+    }
+
+    proptest! {
+        /// Some of the elements belong to a primary of another rank.
+        #[test]
+        fn trimming_bounds_tombstones_and_preserves_live_elements(
+            others in prop::collection::btree_set(0u64..400, 0..16),
+            survivors in prop::collection::btree_set(0u64..400, 0..16),
+            is_metadata in any::<bool>(),
+        ) {
+            let element_id = |id: u64| {
+                let is_other = others.contains(&id);
+                match is_metadata {
+                    true => ElementId { kind: ElementKind::Stream, raw: u128::from(id) << 4 | u128::from(is_other) },
+                    false => ElementId { kind: ElementKind::StreamEntry, raw: u128::from(id) << 64 | u128::from(is_other) << RANK_SHIFT },
+                }
+            };
+            let (mut elements, mut log) = (Elements::default(), Vec::new());
+            let mut write = |elements: &mut Elements, clock, patch: Patch| {
+                log.push((clock, patch.clone()));
+                apply(elements, clock, patch);
+            };
+            let mut tombstones_max = 0;
+            for id in 0..400 {
+                let clock = id * 4 + 1;
+                let mut patch = Patch::default();
+                patch.put(element_id(id), b"", b"value");
+                write(&mut elements, clock, patch);
+                if survivors.contains(&id) {
+                    continue;
+                }
+                let mut patch = Patch::default();
+                patch.delete(element_id(id));
+                write(&mut elements, clock + 1, patch.clone());
+                if let Some(trim) = elements.plan_stream_trim(element_id(id).kind, 0) {
+                    prop_assert!(trim.retained.iter().all(|element_id| elements.get(*element_id).is_some()));
+                    let mut patch = Patch::default();
+                    patch.trim_stream(&trim);
+                    write(&mut elements, clock + 2, patch);
+                }
+                tombstones_max = tombstones_max.max(elements.tombstones.len());
+            }
+            let kind = element_id(0).kind;
+            let remaining: BTreeSet<ElementId> = elements.ids().collect();
+            prop_assert_eq!(remaining, survivors.iter().map(|id| element_id(*id)).collect::<BTreeSet<ElementId>>());
+            // At least 384 elements were deleted.
+            prop_assert!(tombstones_max <= 192, "{tombstones_max} tombstones");
+            let mut reversed = Elements::default();
+            log.iter().rev().for_each(|(clock, patch)| apply(&mut reversed, *clock, patch.clone()));
+            prop_assert_eq!((reversed.digest(), reversed.len(kind)), (elements.digest(), elements.len(kind)));
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Trim watermarks: list elements that are popped in the order in which they were pushed need no tombstones.
+//!
+//! A list element's ID consists of a *position* (the upper 64 bits) and the actor that pushed it. Positions
+//! grow outward from [`LIST_MIDDLE`], to the left and to the right. Once all elements that an actor pushed on
+//! one side have been popped up to some position, the actor records that position in a single row, its *trim
+//! watermark*. A replica that receives the row drops those elements. Only that actor may write the watermark,
+//! because no other is guaranteed to know all elements that it pushed. A watermark never supersedes a row
+//! with a newer version, regardless of its position.
+//!
+//! Streams also have trim watermarks: see [`StreamTrim`](super::StreamTrim).
+
+use std::collections::BTreeMap;
+
+use super::content::Content;
+use super::sequence::Item;
+use super::{Element, ElementId, ElementKind, Elements, StreamTrim};
+use crate::version::Version;
+
+/// The position that divides a list: elements pushed on the right have this position or a greater one, and
+/// elements pushed on the left have a smaller one.
+pub const LIST_MIDDLE: u64 = 1 << 63;
+
+/// The row of a trim watermark.
+#[derive(Clone, Debug)]
+pub(super) struct TrimWatermark {
+    pub(super) id: ElementId,
+    pub(super) version: Version,
+    /// For a list, the outermost covered position, u64 BE. For a stream, see
+    /// [`StreamTrim::content`](super::StreamTrim).
+    pub(super) content: Content,
+}
+
+impl Item for TrimWatermark {
+    type Key = ElementId;
+
+    fn key(&self) -> &ElementId {
+        &self.id
+    }
+}
+
+impl TrimWatermark {
+    fn up_to(&self) -> u64 {
+        self.content.first_chunk().map_or(0, |up_to| u64::from_be_bytes(*up_to))
+    }
+
+    fn covers(&self, id: ElementId) -> bool {
+        if self.id.is_stream_watermark() {
+            return self.has_trimmed(id);
+        }
+        let (high, _) = id.halves();
+        if high >= LIST_MIDDLE { high <= self.up_to() } else { high >= self.up_to() }
+    }
+}
+
+impl ElementId {
+    /// The ID of the watermark row for the actor and the list side of the element `pushed`; `None` if that is
+    /// not a list element.
+    fn list_watermark_id(pushed: ElementId) -> Option<ElementId> {
+        let (high, actor) = pushed.halves();
+        let list_side = 1 + u128::from(high >= LIST_MIDDLE);
+        (pushed.kind == ElementKind::List)
+            .then_some(ElementId { kind: ElementKind::Metadata, raw: list_side << 64 | u128::from(actor) })
+    }
+}
+
+impl Elements {
+    /// The watermark that can cover the list or stream element `pushed`, if one exists.
+    fn watermark_for(&self, pushed: ElementId) -> Option<&TrimWatermark> {
+        if self.watermarks.len() == 0 {
+            return None;
+        }
+        self.watermarks.get(&ElementId::list_watermark_id(pushed).or_else(|| pushed.stream_watermark_id())?)
+    }
+
+    /// Whether a trim watermark supersedes the row of `version` at `id`. `content` is `None` for a tombstone.
+    pub(crate) fn is_trimmed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+        self.watermark_for(id).is_some_and(|watermark| {
+            watermark.version >= version
+                && watermark.covers(id)
+                && (id.kind != ElementKind::StreamEntry || watermark.has_observed(id, version, content))
+        })
+    }
+
+    /// Whether a trim watermark covers `id`, regardless of versions.
+    pub fn is_below_watermark(&self, id: ElementId) -> bool {
+        self.watermark_for(id).is_some_and(|watermark| watermark.covers(id))
+    }
+
+    pub(super) fn put_watermark(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
+        let Some(content) = content.filter(|content| is_valid_watermark(id, content)) else { return false };
+        let watermark = TrimWatermark { id, version, content: Content::from(content) };
+        let existing = self.watermarks.get(&id).cloned();
+        if existing.as_ref().is_some_and(|existing| existing.version >= version) {
+            return false;
+        }
+        self.watermarks.put(watermark.clone());
+        self.update_version_bounds(version);
+        if id.is_stream_watermark() {
+            self.drop_trimmed_from_stream(&watermark);
+        } else {
+            self.drop_trimmed_from_list(&watermark, existing.as_ref());
+        }
+        true
+    }
+
+    /// Drops the list elements and tombstones that `watermark` supersedes. The tombstones below the
+    /// `previous` watermark were already dropped.
+    fn drop_trimmed_from_list(&mut self, watermark: &TrimWatermark, previous: Option<&TrimWatermark>) {
+        let at = |high: u64, low: u64| u128::from(high) << 64 | u128::from(low);
+        let list_id = |at| ElementId { kind: ElementKind::List, raw: at };
+        let (up_to, is_right) = (watermark.up_to(), watermark.id.halves().0 == 2);
+        let range = |from: u64| match is_right {
+            true => (list_id(at(from.max(LIST_MIDDLE), 0)), list_id(at(up_to, u64::MAX))),
+            false => (list_id(at(up_to, 0)), list_id(at(from.min(LIST_MIDDLE - 1), u64::MAX))),
+        };
+        let middle = if is_right { LIST_MIDDLE } else { LIST_MIDDLE - 1 };
+        let (first, last) = range(middle);
+        let live = self.live.iter_from(self.live.rank(&first)).take_while(|element| element.id <= last);
+        let trimmed =
+            live.filter(|element| self.is_trimmed(element.id, element.version, Some(&element.content)));
+        let trimmed: Vec<ElementId> = trimmed.map(|element| element.id).collect();
+        trimmed.into_iter().for_each(|list_id| self.remove_live(list_id));
+        let (first, last) = range(previous.map_or(middle, TrimWatermark::up_to));
+        let tombstones = self
+            .tombstones
+            .iter_from(self.tombstones.rank(&first))
+            .take_while(|(list_id, _)| *list_id <= last);
+        let trimmed = tombstones.filter(|(list_id, version)| self.is_trimmed(*list_id, *version, None));
+        let trimmed: Vec<ElementId> = trimmed.map(|(list_id, _)| *list_id).collect();
+        trimmed.into_iter().for_each(|list_id| self.remove_tombstone(list_id));
+    }
+
+    /// The state of one side of the list after applying `changed`, in which `None` is a deletion.
+    pub fn list_side(&self, is_right: bool, changed: &BTreeMap<ElementId, Option<Element>>) -> ListSide {
+        let middle =
+            self.live.rank(&ElementId { kind: ElementKind::List, raw: u128::from(LIST_MIDDLE) << 64 });
+        let outward = (0..).map_while(|offset| {
+            self.live.nth(if is_right { middle + offset } else { middle.checked_sub(offset + 1)? })
+        });
+        let mut outward = outward.map(|element| element.id).take_while(|id| id.kind == ElementKind::List);
+        let first_live = outward.find(|id| !matches!(changed.get(id), Some(None)));
+        let is_on_side =
+            |id: &ElementId| id.kind == ElementKind::List && (id.halves().0 >= LIST_MIDDLE) == is_right;
+        let changed_positions = |is_live: bool| {
+            let changed = changed.iter().filter(move |(_, element)| element.is_some() == is_live);
+            changed.map(|(id, _)| *id).filter(is_on_side).map(|id| id.halves().0)
+        };
+        let innermost_live = first_live
+            .map(|id| id.halves().0)
+            .into_iter()
+            .chain(changed_positions(true))
+            .reduce(inner_position);
+        // If the side has no live element, a watermark may cover all its tombstones.
+        let outermost_tombstone = self
+            .outermost_tombstone(is_right)
+            .into_iter()
+            .chain(changed_positions(false))
+            .reduce(outer_position);
+        ListSide {
+            innermost_live,
+            outermost_tombstone: outermost_tombstone.filter(|_| innermost_live.is_none()),
+        }
+    }
+
+    /// The watermark that deletes the element `check_pop` from `list_side`: the ID of its row, and the position up to
+    /// which it trims. Returns `None` if the watermark would pass a live element, in which case the deletion
+    /// needs a tombstone.
+    pub fn list_watermark_after_pop(
+        &self,
+        popped: ElementId,
+        list_side: ListSide,
+    ) -> Option<(ElementId, u64)> {
+        let id = ElementId::list_watermark_id(popped)?;
+        let existing = self.watermark_for(popped).map(TrimWatermark::up_to);
+        let up_to =
+            list_side.outermost_tombstone.into_iter().chain(existing).fold(popped.halves().0, outer_position);
+        let is_covered = |innermost_live: u64| outer_position(innermost_live, up_to) == up_to;
+        (!list_side.innermost_live.is_some_and(is_covered)).then_some((id, up_to))
+    }
+
+    /// The outermost position on one side of the list that is known to have been used: by a live element, a
+    /// tombstone, or the watermark of `actor`. The next push must go further out, so that a replica that has
+    /// missed a pop cannot confuse the new element with the popped one.
+    pub fn outermost_position(&self, is_right: bool, actor: u64) -> Option<u64> {
+        let end = ElementId { kind: ElementKind::List, raw: if is_right { u128::MAX } else { 0 } };
+        let rank = self.live.rank(&end);
+        let live = self.live.nth(if is_right { rank.wrapping_sub(1) } else { rank });
+        let live = live.filter(|element| element.id.kind == ElementKind::List);
+        let middle = if is_right { LIST_MIDDLE } else { LIST_MIDDLE - 1 };
+        let own = ElementId { kind: ElementKind::List, raw: u128::from(middle) << 64 | u128::from(actor) };
+        let candidates = [
+            live.map(|element| element.id.halves().0),
+            self.outermost_tombstone(is_right),
+            self.watermark_for(own).map(TrimWatermark::up_to),
+        ];
+        candidates
+            .into_iter()
+            .flatten()
+            .reduce(|one, other| if is_right { one.max(other) } else { one.min(other) })
+    }
+
+    /// The position of the outermost tombstone on one side of the list.
+    fn outermost_tombstone(&self, is_right: bool) -> Option<u64> {
+        let rank = self
+            .tombstones
+            .rank(&ElementId { kind: ElementKind::List, raw: if is_right { u128::MAX } else { 0 } });
+        let tombstone = self.tombstones.nth(if is_right { rank.checked_sub(1)? } else { rank });
+        let high = tombstone.filter(|(id, _)| id.kind == ElementKind::List)?.0.halves().0;
+        Some(high).filter(|high| (*high >= LIST_MIDDLE) == is_right)
+    }
+}
+
+/// Whether `content` is valid for the watermark row `id`.
+pub(super) fn is_valid_watermark(id: ElementId, content: &[u8]) -> bool {
+    if id.is_stream_watermark() { StreamTrim::is_valid_content(content) } else { content.len() == 8 }
+}
+
+/// The positions on one side of a list that limit how far a trim watermark can advance.
+#[derive(Clone, Copy, Debug)]
+pub struct ListSide {
+    /// The position of the innermost live element.
+    innermost_live: Option<u64>,
+    /// The position of the outermost deleted element, if the side has no live element.
+    outermost_tombstone: Option<u64>,
+}
+
+/// Of two positions on the same side of a list, the one closer to the middle.
+fn inner_position(one: u64, other: u64) -> u64 {
+    if outer_position(one, other) == one { other } else { one }
+}
+
+/// Of two positions on the same side of a list, the one further from the middle.
+pub fn outer_position(one: u64, other: u64) -> u64 {
+    if one >= LIST_MIDDLE { one.max(other) } else { one.min(other) }
+}

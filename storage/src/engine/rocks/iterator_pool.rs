@@ -1,0 +1,108 @@
+//! A pool of iterators that are reused across reads.
+//!
+//! Creating an iterator allocates a child iterator for each memtable and file, which takes 2 to 3 µs.
+//! Refreshing one takes a tenth of that if no flush or compaction has happened since. So each reading thread
+//! keeps an iterator.
+//!
+//! A pooled iterator pins the memtables and files of its database version. [`IteratorPool::release_idle`] is
+//! called periodically and drops the iterators that were not used since the previous call.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use rocksdb::{DB, DBRawIterator, ReadOptions, ReadTier};
+use self_cell::self_cell;
+
+use crate::engine::Tier;
+use crate::error::StorageError;
+
+/// Size of the pool. Additional threads share entries, and create a temporary iterator when theirs is in use.
+const POOL_SIZE: usize = 16;
+
+self_cell!(
+    /// An iterator with the database it belongs to.
+    struct PooledIterator {
+        owner: Arc<DB>,
+        #[covariant]
+        dependent: DBRawIterator,
+    }
+);
+
+#[derive(Default)]
+struct PoolEntry {
+    pooled: Option<PooledIterator>,
+    /// Used since the last release.
+    is_used: bool,
+}
+
+/// One iterator for each reading thread, over the rows of one key prefix.
+pub(super) struct IteratorPool {
+    entries: [Mutex<PoolEntry>; POOL_SIZE],
+    tier: Tier,
+}
+
+thread_local! {
+    static POOL_INDEX: Cell<Option<usize>> = const { Cell::new(None) };
+}
+
+static NEXT_POOL_INDEX: AtomicUsize = AtomicUsize::new(0);
+
+impl IteratorPool {
+    pub(super) fn new(tier: Tier) -> IteratorPool {
+        IteratorPool { entries: Default::default(), tier }
+    }
+
+    /// Calls `work` with an iterator that sees every completed write.
+    pub(super) fn with<R>(
+        &self,
+        db: &Arc<DB>,
+        work: impl FnOnce(&mut DBRawIterator<'_>) -> Result<R, StorageError>,
+    ) -> Result<R, StorageError> {
+        let entry = POOL_INDEX.get().unwrap_or_else(|| {
+            let entry = NEXT_POOL_INDEX.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
+            POOL_INDEX.set(Some(entry));
+            entry
+        });
+        let Some(mut entry) = self.entries.get(entry).and_then(Mutex::try_lock) else {
+            return work(&mut db.raw_iterator_opt(options(self.tier)));
+        };
+        entry.is_used = true;
+        // A read-only database does not support refreshing.
+        let refreshed = entry.pooled.take().and_then(|mut pooled| {
+            pooled.with_dependent_mut(|_, iterator| iterator.refresh()).is_ok().then_some(pooled)
+        });
+        let mut pooled = refreshed.unwrap_or_else(|| {
+            PooledIterator::new(Arc::clone(db), |db| db.raw_iterator_opt(options(self.tier)))
+        });
+        let result = pooled.with_dependent_mut(|_, iterator| work(iterator));
+        entry.pooled = result.is_ok().then_some(pooled);
+        result
+    }
+
+    /// Drops all iterators. No read may be in progress.
+    pub(super) fn close(&self) {
+        for entry in &self.entries {
+            entry.lock().pooled = None;
+        }
+    }
+
+    /// Drops the iterators that were not used since the last call.
+    pub(super) fn release_idle(&self) {
+        for mut entry in self.entries.iter().filter_map(Mutex::try_lock) {
+            if !std::mem::take(&mut entry.is_used) {
+                entry.pooled = None;
+            }
+        }
+    }
+}
+
+/// The options for reading the rows of one key.
+pub(super) fn options(tier: Tier) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_prefix_same_as_start(true);
+    options.set_read_tier(if tier == Tier::Memory { ReadTier::BlockCache } else { ReadTier::All });
+    options.fill_cache(tier != Tier::DiskUncached);
+    options
+}

@@ -1,0 +1,302 @@
+//! Salvage: replaces a database that has a block checksum mismatch with a copy of all readable data.
+//!
+//! RocksDB fails reads of such a block and cannot drop its file, because only compactions drop files, and
+//! they read them first. So a new database is built next to the corrupt one, which continues to serve reads
+//! and writes:
+//!
+//! 1. Metadata records, hints and the transaction log are copied completely, or the salvage fails. All
+//!    readable rows are copied; the unreadable ranges are *gaps*. Derived data (the expiry index and the
+//!    Merkle trees) is rebuilt.
+//! 2. If other replicas have the rows, gaps are left empty, because the surviving rows may be older than the
+//!    lost ones. Otherwise, gaps are filled from a checkpoint from which RocksDB's repair has removed the
+//!    unreadable files.
+//! 3. Writes made in the meantime are replayed from the write-ahead log into the copy. Reads and writes are
+//!    blocked during the final replay, and then the files are swapped ([`swap`]).
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use rocksdb::checkpoint::Checkpoint;
+use rocksdb::{DB, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions, properties};
+
+use super::flush_watchdog::with_flush_watchdog;
+use super::swap::{self, SCRATCH};
+use super::{RocksEngine, family, int_property, path_error, storage_error};
+use crate::batch::Batch;
+use crate::encode::{PREFIX_BYTES, decode_row_key, decode_row_value, put_expiry_key, row_of};
+use crate::engine::{Engine, FinishSalvage};
+use crate::error::StorageError;
+use crate::family::Family;
+use crate::key::KeyRef;
+use crate::scan::PREFIX_END;
+use crate::tree::PrefixRange;
+
+/// Subdirectories of the scratch directory, for the new database and for the repaired checkpoint.
+const COPY: &str = "copy";
+const REPAIRED: &str = "rest";
+/// Approximate size of the batches in which entries are copied.
+const BATCH_BYTES: usize = 256 << 10;
+/// Number of log replay passes before the final, blocking one. Each pass has less to replay.
+const REPLAY_PASSES: usize = 3;
+
+/// The replacement for a corrupt database, while it is being built.
+struct SalvageCopy {
+    source: Arc<DB>,
+    target: DB,
+    /// The last sequence number replayed from the log.
+    replayed_sequence: u64,
+    options: WriteOptions,
+}
+
+impl RocksEngine {
+    /// Implements [`Engine::salvage`].
+    pub(super) fn salvage_by_copy(
+        &self,
+        has_replicas: bool,
+        finish: &mut FinishSalvage<'_>,
+    ) -> Result<(), StorageError> {
+        let _exclusive = self.maintenance.lock();
+        let source = Arc::clone(&*self.database()?);
+        let needed = int_property(&source, properties::LIVE_SST_FILES_SIZE);
+        if self.space().free < needed {
+            return Err(StorageError::Full {
+                detail: format!("salvage needs {} MiB of free space", needed >> 20),
+            });
+        }
+        // A compaction that hits the corruption would stop all writes.
+        source.set_options(&[("disable_auto_compactions", "true")]).map_err(storage_error)?;
+        // Retain the log files until they have been replayed.
+        source.disable_file_deletions().map_err(storage_error)?;
+        let still_open = Arc::downgrade(&source);
+        let result = self.copy(source, has_replicas).and_then(|(copy, gaps)| {
+            let mut copy = Some(copy);
+            finish(&gaps, &mut |last| copy.take().map_or(Ok(()), |copy| self.install_copy(copy, last)))
+        });
+        // If this cleanup fails, the next process completes it.
+        if let Some(source) = still_open.upgrade() {
+            let _ = source.enable_file_deletions();
+        }
+        let _ = swap::remove_scratch(&self.dir);
+        result
+    }
+
+    /// Builds the copy, and returns it with the gaps.
+    fn copy(
+        &self,
+        source: Arc<DB>,
+        has_replicas: bool,
+    ) -> Result<(SalvageCopy, Vec<PrefixRange>), StorageError> {
+        swap::remove_scratch(&self.dir)?;
+        let scratch = self.dir.join(SCRATCH);
+        fs::create_dir(&scratch).map_err(|error| path_error(&scratch, &error))?;
+        let replayed_sequence = source.latest_sequence_number();
+        let target = self.tuning.open(&scratch.join(COPY), true)?;
+        let mut copy = SalvageCopy { source, target, replayed_sequence, options: WriteOptions::default() };
+        copy.copy_family(Family::Meta)?;
+        copy.copy_family(Family::Hints)?;
+        copy.copy_family(Family::Transactions)?;
+        let gaps = copy.copy_rows(&copy.source, PrefixRange::ALL)?;
+        if has_replicas {
+            copy.remove_partial_keys(&gaps)?;
+        } else if !gaps.is_empty() {
+            let checkpoint = open_repaired_checkpoint(&copy.source, &scratch.join(REPAIRED))?;
+            gaps.iter().try_for_each(|gap| copy.copy_rows(&checkpoint, *gap).map(drop))?;
+        }
+        copy.flush()?;
+        (0..REPLAY_PASSES).try_for_each(|_| copy.replay_log())?;
+        Ok((copy, gaps))
+    }
+
+    /// Writes `last` to `copy`, and replaces the database with it. Blocks reads and writes.
+    fn install_copy(&self, mut copy: SalvageCopy, last: &mut Batch) -> Result<(), StorageError> {
+        let mut open = self.open.write();
+        copy.replay_log()?;
+        copy.target
+            .write_opt(WriteBatch::from_data(last.encoded()), &self.synced_write)
+            .map_err(storage_error)?;
+        drop(copy);
+        self.close(&mut open);
+        let swapped = swap::begin(&self.dir, &self.dir.join(SCRATCH).join(COPY));
+        swap::complete_pending(&self.dir)?;
+        if swapped.is_ok() {
+            let mut corruption = self.corruption_stats.lock();
+            (corruption.needs_salvage, corruption.salvages) = (false, corruption.salvages + 1);
+        }
+        self.reopen(&mut open)?;
+        swapped
+    }
+}
+
+impl SalvageCopy {
+    /// Copies the whole column family `which`, or fails.
+    fn copy_family(&self, which: Family) -> Result<(), StorageError> {
+        let mut entries = self.source.raw_iterator_cf(&family(&self.source, which)?);
+        let mut batch = Batch::default();
+        entries.seek_to_first();
+        while let Some((key, value)) = entries.item() {
+            batch.put(which, key, value);
+            self.write(&mut batch, BATCH_BYTES)?;
+            entries.next();
+        }
+        entries.status().map_err(storage_error)?;
+        self.write(&mut batch, 0)
+    }
+
+    /// Copies the readable rows of `from` in `range`, with their expiry index entries. Returns the gaps.
+    fn copy_rows(&self, from: &DB, range: PrefixRange) -> Result<Vec<PrefixRange>, StorageError> {
+        let mut batch = Batch::default();
+        let gaps = each_readable(from, range, |key, value| {
+            batch.put(Family::Rows, key, value);
+            if let Some(entry) = expiry_entry(key, value) {
+                batch.put(Family::Expiry, &entry, &[]);
+            }
+            self.write(&mut batch, BATCH_BYTES)
+        })?;
+        self.write(&mut batch, 0)?;
+        Ok(gaps)
+    }
+
+    /// Removes the partly copied keys at the start of each gap. Otherwise a string with a missing part would
+    /// never be repaired.
+    fn remove_partial_keys(&self, gaps: &[PrefixRange]) -> Result<(), StorageError> {
+        let mut batch = WriteBatch::default();
+        gaps.iter().for_each(|gap| batch.delete_range(start_of(gap.from), start_of(gap.from + 1)));
+        self.target.write_opt(batch, &self.options).map_err(storage_error)
+    }
+
+    /// Flushes the copy, so that opening it has little log to recover.
+    fn flush(&self) -> Result<(), StorageError> {
+        let flush = |which| self.target.flush_cf(&family(&self.target, which)?).map_err(storage_error);
+        with_flush_watchdog(&self.target, || Family::ALL.into_iter().try_for_each(flush))
+    }
+
+    /// Replays the corrupt database's log into the copy, up to its current end.
+    fn replay_log(&mut self) -> Result<(), StorageError> {
+        let end = self.source.latest_sequence_number();
+        while self.replayed_sequence < end {
+            let before = self.replayed_sequence;
+            for update in self.source.get_updates_since(before).map_err(storage_error)? {
+                let (first, batch) = update.map_err(storage_error)?;
+                self.replayed_sequence = first + batch.len() as u64 - 1;
+                self.target.write_opt(batch, &self.options).map_err(storage_error)?;
+                if self.replayed_sequence >= end {
+                    break;
+                }
+            }
+            if self.replayed_sequence == before {
+                return Err(StorageError::corrupt("the write-ahead log ends before the latest write"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes and clears `batch` if it has at least `bytes_min` bytes.
+    fn write(&self, batch: &mut Batch, bytes_min: usize) -> Result<(), StorageError> {
+        if batch.is_empty() || batch.bytes() < bytes_min {
+            return Ok(());
+        }
+        self.target
+            .write_opt(WriteBatch::from_data(batch.encoded()), &self.options)
+            .map_err(storage_error)?;
+        batch.clear();
+        Ok(())
+    }
+}
+
+/// Creates a database in `dir` from those files of `db` that are fully readable.
+fn open_repaired_checkpoint(db: &DB, dir: &Path) -> Result<DB, StorageError> {
+    let checkpoint = Checkpoint::new(db).map_err(storage_error)?;
+    with_flush_watchdog(db, || checkpoint.create_checkpoint(dir)).map_err(storage_error)?;
+    let options = Options::default();
+    DB::repair(&options, dir).map_err(storage_error)?;
+    DB::open_for_read_only(&options, dir, false).map_err(storage_error)
+}
+
+/// The row's key in the expiry index, if it needs an entry.
+fn expiry_entry(row_key: &[u8], value: &[u8]) -> Option<Vec<u8>> {
+    let (parts, value) = (decode_row_key(row_key).ok()?, decode_row_value(value).ok()?);
+    let key = KeyRef::at(parts.db, parts.key, u64::from(parts.prefix) << 32);
+    let row = row_of(key, &parts, &value);
+    let mut entry = Vec::new();
+    put_expiry_key(&mut entry, row.due_at()?, &row);
+    Some(entry)
+}
+
+/// Visits every readable row in `range`. Returns the gaps: ranges that cover the prefixes of all unreadable
+/// rows. Keys with the first prefix of a gap may have been visited partly.
+fn each_readable(
+    db: &DB,
+    range: PrefixRange,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
+) -> Result<Vec<PrefixRange>, StorageError> {
+    let (mut gaps, mut at) = (Vec::new(), range.from);
+    while at < range.end {
+        let mut rows = rows_from(db, at);
+        while let Some((key, value)) = rows.item() {
+            at = prefix_of(key);
+            if at >= range.end {
+                return Ok(gaps);
+            }
+            visit(key, value)?;
+            rows.next();
+        }
+        if is_intact(&rows)? {
+            break;
+        }
+        let end = end_of_gap(db, at)?.min(range.end);
+        gaps.push(PrefixRange { from: at, end });
+        at = end;
+    }
+    Ok(gaps)
+}
+
+/// The first prefix after `at` at which rows are readable again; [`PREFIX_END`] if there is none.
+fn end_of_gap(db: &DB, at: u64) -> Result<u64, StorageError> {
+    let is_readable = |prefix| is_intact(&rows_from(db, prefix));
+    let mut width = 1;
+    while at + width < PREFIX_END && !is_readable(at + width)? {
+        width *= 2;
+    }
+    // The gap ends within the last doubling: binary search there.
+    let (mut within, mut end) = (at + width / 2, (at + width).min(PREFIX_END));
+    while end - within > 1 {
+        let middle = within.midpoint(end);
+        if is_readable(middle)? {
+            end = middle;
+        } else {
+            within = middle;
+        }
+    }
+    Ok(end)
+}
+
+/// An iterator over the rows from `prefix` on. Discard it after the first error, because later seeks may fail
+/// spuriously.
+fn rows_from(db: &DB, prefix: u64) -> DBRawIterator<'_> {
+    let mut options = ReadOptions::default();
+    options.set_total_order_seek(true);
+    options.fill_cache(false);
+    let mut rows = db.raw_iterator_opt(options);
+    rows.seek(start_of(prefix));
+    rows
+}
+
+/// Whether `rows` has not hit corruption.
+fn is_intact(rows: &DBRawIterator<'_>) -> Result<bool, StorageError> {
+    match rows.status() {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::Corruption => Ok(false),
+        Err(error) => Err(storage_error(error)),
+    }
+}
+
+fn prefix_of(row_key: &[u8]) -> u64 {
+    row_key.first_chunk::<PREFIX_BYTES>().map_or(0, |prefix| u64::from(u32::from_be_bytes(*prefix)))
+}
+
+/// The boundary key: rows with `prefix` or a greater one sort at or after it, and all others before it.
+fn start_of(prefix: u64) -> Vec<u8> {
+    // No row key begins with this many `0xff` bytes.
+    u32::try_from(prefix).map_or_else(|_| vec![u8::MAX; 16], |prefix| prefix.to_be_bytes().to_vec())
+}

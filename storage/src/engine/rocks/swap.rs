@@ -1,0 +1,123 @@
+//! Crash-safe replacement of a closed database's files with those of a copy: after a crash at any point, one
+//! of the two is complete.
+//!
+//! ```text
+//! mending/   scratch directory; a later process discards it
+//! mended/    the copy is complete; the old files in the parent directory must be removed
+//! moving/    the old files are removed; these files must be moved to the parent directory
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::path_error;
+use crate::error::StorageError;
+
+pub(super) const SCRATCH: &str = "mending";
+const COMPLETE: &str = "mended";
+const MOVING: &str = "moving";
+
+/// Removes the scratch directory of the database in `dir`, if there is one.
+pub(super) fn remove_scratch(dir: &Path) -> Result<(), StorageError> {
+    let scratch = dir.join(SCRATCH);
+    match fs::remove_dir_all(&scratch) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(path_error(&scratch, &error)),
+        _ => Ok(()),
+    }
+}
+
+/// Commits to replacing the database in `dir` with the one in `copy`, which must be on stable storage. If
+/// this first step fails, `dir` is unchanged. [`complete_pending`] performs the remaining steps.
+pub(super) fn begin(dir: &Path, copy: &Path) -> Result<(), StorageError> {
+    fs::rename(copy, dir.join(COMPLETE)).map_err(|error| path_error(copy, &error))
+}
+
+/// Completes a replacement begun by this process or by one that was killed. Must be called before `dir` is
+/// opened.
+pub(super) fn complete_pending(dir: &Path) -> Result<(), StorageError> {
+    finish(dir).map_err(|error| path_error(dir, &error))
+}
+
+fn finish(dir: &Path) -> io::Result<()> {
+    let (complete, moving) = (dir.join(COMPLETE), dir.join(MOVING));
+    if complete.exists() {
+        sync(dir)?;
+        files(dir)?.iter().try_for_each(fs::remove_file)?;
+        sync(dir)?;
+        fs::rename(complete, &moving)?;
+        sync(dir)?;
+    }
+    if moving.exists() {
+        for file in files(&moving)? {
+            let name = file.file_name().unwrap_or_default();
+            fs::rename(&file, dir.join(name))?;
+        }
+        sync(dir)?;
+        fs::remove_dir(moving)?;
+    }
+    Ok(())
+}
+
+fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            files.push(entry.path());
+        }
+    }
+    Ok(files)
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(dir: &Path) -> Vec<(String, Vec<u8>)> {
+        let name = |file: &PathBuf| file.file_name().unwrap().to_string_lossy().into_owned();
+        let mut names: Vec<_> =
+            files(dir).unwrap().iter().map(|file| (name(file), fs::read(file).unwrap())).collect();
+        names.sort();
+        names
+    }
+
+    /// A crash may leave any step partly done.
+    #[test]
+    fn an_interrupted_swap_is_completed_from_any_step() {
+        let (old, new) = (["1", "2", "3"], ["2", "3", "4"]);
+        for (removed, moved) in (0..=3).map(|removed| (removed, 0)).chain((1..=3).map(|moved| (3, moved))) {
+            let dir = tempfile::tempdir().unwrap();
+            let staging = dir.path().join(if moved > 0 { MOVING } else { COMPLETE });
+            fs::create_dir(&staging).unwrap();
+            old.iter().skip(removed).for_each(|name| fs::write(dir.path().join(name), "old").unwrap());
+            for (index, name) in new.iter().enumerate() {
+                let parent = if index < moved { dir.path() } else { &staging };
+                fs::write(parent.join(name), "new").unwrap();
+            }
+            complete_pending(dir.path()).unwrap();
+            assert_eq!(
+                names(dir.path()),
+                new.map(|name| (name.to_string(), b"new".to_vec())),
+                "{removed} {moved}"
+            );
+            assert!(!staging.exists());
+        }
+    }
+
+    #[test]
+    fn an_incomplete_copy_is_discarded() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("1"), "old").unwrap();
+        fs::create_dir_all(dir.path().join(SCRATCH).join("copy")).unwrap();
+        complete_pending(dir.path()).unwrap();
+        remove_scratch(dir.path()).unwrap();
+        remove_scratch(dir.path()).unwrap();
+        assert_eq!(names(dir.path()), [("1".to_string(), b"old".to_vec())]);
+        assert!(!dir.path().join(SCRATCH).exists());
+    }
+}

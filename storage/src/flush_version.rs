@@ -1,0 +1,84 @@
+//! Flush versions: for each database, the version up to which FLUSHDB has deleted all rows.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use crate::error::StorageError;
+use crate::version::{Hlc, Version};
+
+/// Maximum number of databases: the database number is one byte of the row key.
+pub(crate) const DATABASES_MAX: usize = 256;
+const VERSION_BYTES: usize = 16;
+
+/// The flush version of every database, shared with the compaction filter. Flush versions only increase.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FlushVersions(Arc<ArcSwap<Vec<Version>>>);
+
+impl FlushVersions {
+    /// The flush version of `db`; [`Version::ZERO`] if it was never flushed.
+    pub(crate) fn for_db(&self, db: u8) -> Version {
+        for_db(&self.0.load(), db)
+    }
+
+    /// All flush versions, by database number. Databases past the end were never flushed.
+    pub(crate) fn all(&self) -> Arc<Vec<Version>> {
+        self.0.load_full()
+    }
+
+    /// Installs `merged`, the result of [`FlushVersions::merged_with`].
+    pub(crate) fn store(&self, merged: Vec<Version>) {
+        self.0.store(Arc::new(merged));
+    }
+
+    /// The maximum of the current flush version and `others`, for each database; `None` if none would
+    /// increase.
+    pub(crate) fn merged_with(&self, others: &[Version]) -> Option<Vec<Version>> {
+        let mut merged = self.all().to_vec();
+        let databases = others.len().min(DATABASES_MAX);
+        if merged.len() < databases {
+            merged.resize(databases, Version::ZERO);
+        }
+        let mut raised = false;
+        for (own, other) in merged.iter_mut().zip(others) {
+            if *other > *own {
+                *own = *other;
+                raised = true;
+            }
+        }
+        raised.then_some(merged)
+    }
+}
+
+/// Looks up `db` in `flush_versions`, which is indexed by database number; [`Version::ZERO`] if it was never
+/// flushed.
+pub(crate) fn for_db(flush_versions: &[Version], db: u8) -> Version {
+    flush_versions.get(usize::from(db)).copied().unwrap_or_default()
+}
+
+/// Encodes the metadata record: 16 bytes per database, starting at database 0.
+pub(crate) fn encode(flush_versions: &[Version]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(flush_versions.len() * VERSION_BYTES);
+    for flush_version in flush_versions {
+        out.extend_from_slice(&flush_version.hlc.0.to_be_bytes());
+        out.extend_from_slice(&flush_version.node.to_be_bytes());
+    }
+    out
+}
+
+/// Decodes the metadata record.
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<Version>, StorageError> {
+    let corrupt = || StorageError::corrupt("malformed record of flush versions");
+    let (versions, rest) = bytes.as_chunks::<VERSION_BYTES>();
+    if !rest.is_empty() || versions.len() > DATABASES_MAX {
+        return Err(corrupt());
+    }
+    versions
+        .iter()
+        .map(|version| {
+            let (hlc, node) = version.split_first_chunk::<8>().ok_or_else(corrupt)?;
+            let node: &[u8; 8] = node.try_into().map_err(|_| corrupt())?;
+            Ok(Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node: u64::from_be_bytes(*node) })
+        })
+        .collect()
+}

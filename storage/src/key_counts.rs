@@ -1,0 +1,425 @@
+//! Key counts: the number of live keys per slot and database, maintained without a read before a write.
+//!
+//! The row cache usually tells a commit the previous state of a key. The commit then applies the difference,
+//! and the counts stay exact. If the previous state is unknown (the entry was evicted), the commit assumes
+//! that the key already existed, and the slot is *inexact* until it is recounted. After a restart every slot
+//! is *uncounted*. Recounts are optimistic: the caller registers first ([`KeyCounts::begin`]), and the result is
+//! discarded if the slot changed in the meantime.
+//!
+//! Keys also expire without a write. Each slot is counted as of some time, and records the earliest and
+//! latest expiry among its keys. Between those two times the slot is also inexact. The expiry sweeper
+//! subtracts keys that have expired.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::key::{SLOTS, Slot};
+use crate::record::EffectiveExpiry;
+use crate::slots::{SlotRun, SlotSet};
+use crate::version::{Hlc, UnixMillis, Version};
+
+/// Maximum number of slots that [`KeyCounts::first_live_run`] returns at once. A page of keys rarely needs more.
+const LIVE_SLOTS_MAX: usize = 1_024;
+
+/// Statistics on the live keys of a database, or of a subset of its slots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyCount {
+    pub keys: u64,
+    /// Number of keys that have an expiry.
+    pub expiring: u64,
+    /// Sum of the remaining TTLs of those keys, in milliseconds.
+    pub ttl_ms: u64,
+}
+
+/// A key's effective expiry before and after a write or a sweep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ExpiryTransition {
+    /// `None` if unknown.
+    pub(crate) before: Option<EffectiveExpiry>,
+    pub(crate) after: EffectiveExpiry,
+}
+
+impl ExpiryTransition {
+    /// The key is unchanged.
+    pub(crate) const NONE: ExpiryTransition =
+        ExpiryTransition { before: Some(EffectiveExpiry::ABSENT), after: EffectiveExpiry::ABSENT };
+    /// The key may have changed in any way.
+    pub(crate) const UNKNOWN: ExpiryTransition =
+        ExpiryTransition { before: None, after: EffectiveExpiry::NEVER };
+}
+
+/// The live keys of one database in one slot.
+#[derive(Clone, Copy, Debug)]
+struct SlotCount {
+    /// Number of keys without an expiry. Changes to one key may be reported out of order, so this field and
+    /// the next can be negative briefly.
+    persistent: i32,
+    expiring: i32,
+    /// Lower and upper bounds on the expiry times.
+    earliest_expiry: u64,
+    latest_expiry: u64,
+    /// Sum of the expiry times; may wrap.
+    expiry_sum: u64,
+}
+
+/// The accuracy of a slot's count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Accuracy {
+    #[default]
+    Uncounted,
+    Approximate,
+    Exact,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct SlotState {
+    accuracy: Accuracy,
+    /// The count excludes keys that expire at or before this time.
+    as_of: UnixMillis,
+    /// Number of changes to the slot, for validating a recount.
+    changes: u32,
+}
+
+/// See the [module](self).
+pub(crate) struct KeyCounts(Mutex<Counts>);
+
+struct Counts {
+    slots: Box<[SlotState]>,
+    /// Indexed by database, then by slot. Empty for a database that was never written.
+    databases: Vec<Vec<SlotCount>>,
+    /// The flush versions, per database, that the counts reflect.
+    flush_versions: Arc<Vec<Version>>,
+    /// A superset of the slots whose count is inexact or includes expiring keys. [`KeyCounts::slots_to_recount`] examines only
+    /// these, and removes the others.
+    candidates: SlotSet,
+    /// The time by which slots were last removed from `candidates`. If the clock goes back, all are candidates again.
+    examined_at: UnixMillis,
+}
+
+/// A recount in progress: its slots, each with its change counter at the start.
+pub(crate) struct Recount(Vec<(Slot, u32)>);
+
+impl Recount {
+    /// Truncates the recount to the slots before `slot`, if given.
+    pub(crate) fn end_before(&mut self, slot: Option<Slot>) {
+        self.0.retain(|(at, _)| slot.is_none_or(|slot| *at < slot));
+    }
+}
+
+/// The result of a recount: slot, database and counts, in ring order.
+#[derive(Default)]
+pub(crate) struct RecountResult(Vec<(Slot, u8, SlotCount)>);
+
+impl RecountResult {
+    /// Counts a key. Keys must be added in slot order.
+    pub(crate) fn add(&mut self, slot: Slot, db: u8, effective_expiry: EffectiveExpiry) {
+        let mut of_slot = self.0.iter_mut().rev().take_while(|found| found.0 == slot);
+        if let Some((.., slot_count)) = of_slot.find(|found| found.1 == db) {
+            return slot_count.add(effective_expiry);
+        }
+        let mut slot_count = SlotCount::default();
+        slot_count.add(effective_expiry);
+        self.0.push((slot, db, slot_count));
+    }
+}
+
+impl Default for SlotCount {
+    fn default() -> SlotCount {
+        SlotCount { persistent: 0, expiring: 0, earliest_expiry: u64::MAX, latest_expiry: 0, expiry_sum: 0 }
+    }
+}
+
+impl SlotCount {
+    fn add(&mut self, effective_expiry: EffectiveExpiry) {
+        let Some(expiry) = effective_expiry.expires_at() else {
+            self.persistent = self.persistent.wrapping_add(1);
+            return;
+        };
+        self.expiring = self.expiring.wrapping_add(1);
+        self.earliest_expiry = self.earliest_expiry.min(expiry);
+        self.latest_expiry = self.latest_expiry.max(expiry);
+        self.expiry_sum = self.expiry_sum.wrapping_add(expiry);
+    }
+
+    fn remove(&mut self, effective_expiry: EffectiveExpiry) {
+        let Some(expiry) = effective_expiry.expires_at() else {
+            self.persistent = self.persistent.wrapping_sub(1);
+            return;
+        };
+        self.expiring = self.expiring.wrapping_sub(1);
+        self.expiry_sum = self.expiry_sum.wrapping_sub(expiry);
+    }
+
+    /// Whether some of the keys may have expired at `now`, but perhaps not all.
+    fn is_inexact(&self, now: UnixMillis) -> bool {
+        self.expiring > 0 && (self.earliest_expiry..self.latest_expiry).contains(&now.0)
+    }
+
+    /// The keys that are live at `now`. May include some expired keys.
+    fn at(&self, now: UnixMillis) -> KeyCount {
+        let persistent = u64::try_from(self.persistent).unwrap_or(0);
+        if self.expiring <= 0 || self.latest_expiry <= now.0 {
+            return KeyCount { keys: persistent, expiring: 0, ttl_ms: 0 };
+        }
+        let expiring = u64::from(self.expiring.unsigned_abs());
+        let ttl = self.expiry_sum.wrapping_sub(now.0.wrapping_mul(expiring)).cast_signed();
+        KeyCount { keys: persistent + expiring, expiring, ttl_ms: u64::try_from(ttl).unwrap_or(0) }
+    }
+}
+
+impl std::ops::AddAssign for KeyCount {
+    fn add_assign(&mut self, other: KeyCount) {
+        self.keys += other.keys;
+        self.expiring += other.expiring;
+        self.ttl_ms = self.ttl_ms.saturating_add(other.ttl_ms);
+    }
+}
+
+impl KeyCounts {
+    /// Creates the counts with every slot uncounted.
+    pub(crate) fn new(flush_versions: Arc<Vec<Version>>) -> KeyCounts {
+        let slots = vec![SlotState::default(); usize::from(SLOTS)].into_boxed_slice();
+        let (candidates, examined_at) = (SlotSet::all(), UnixMillis(0));
+        KeyCounts(Mutex::new(Counts {
+            slots,
+            databases: Vec::new(),
+            flush_versions,
+            candidates,
+            examined_at,
+        }))
+    }
+
+    /// Records that the store has no keys.
+    pub(crate) fn set_empty(&self) {
+        let mut counts = self.0.lock();
+        counts.databases.clear();
+        counts.slots.fill(SlotState { accuracy: Accuracy::Exact, ..SlotState::default() });
+    }
+
+    /// Marks every slot as uncounted.
+    pub(crate) fn invalidate(&self) {
+        let mut counts = self.0.lock();
+        counts.slots.iter_mut().for_each(|slot| slot.record_change(Accuracy::Uncounted));
+        counts.candidates = SlotSet::all();
+    }
+
+    /// Applies `changes`, which were computed under the flush versions `flush_versions`.
+    pub(crate) fn apply(&self, changes: &[(Slot, u8, ExpiryTransition)], flush_versions: &Arc<Vec<Version>>) {
+        if changes.is_empty() {
+            return;
+        }
+        let mut counts = self.0.lock();
+        let has_advanced = !Arc::ptr_eq(&counts.flush_versions, flush_versions);
+        for &(slot, db, change) in changes {
+            let is_outdated = has_advanced
+                && counts.flush_versions.get(usize::from(db)) != flush_versions.get(usize::from(db));
+            counts.apply(
+                slot,
+                db,
+                if is_outdated { ExpiryTransition { before: None, ..change } } else { change },
+            );
+        }
+    }
+
+    /// Installs new flush versions. All commits that began before `flush_versions` took effect must have been
+    /// applied. `newest` is the highest timestamp of any row, read after that point.
+    pub(crate) fn flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
+        let mut counts = self.0.lock();
+        let mut accuracy = Accuracy::Exact;
+        for (db, flush_version) in flush_versions.iter().enumerate() {
+            if counts.flush_versions.get(db).copied().unwrap_or_default() == *flush_version {
+                continue;
+            }
+            let has_newer_rows = newest >= flush_version.hlc;
+            if has_newer_rows {
+                accuracy = Accuracy::Approximate;
+            }
+            match counts.databases.get_mut(db) {
+                // Do not clear: keys newer than the flush version remain to be counted.
+                Some(slot_counts) if has_newer_rows => slot_counts.fill(SlotCount::default()),
+                Some(slot_counts) => slot_counts.clear(),
+                None => {}
+            }
+        }
+        counts.flush_versions = flush_versions;
+        counts.candidates = SlotSet::all();
+        // If no keys remain at all, previously inexact counts become exact as well.
+        let is_empty = accuracy == Accuracy::Exact && counts.databases.iter().all(Vec::is_empty);
+        for slot in &mut counts.slots {
+            slot.record_change(accuracy);
+            if is_empty && slot.accuracy == Accuracy::Approximate {
+                slot.accuracy = Accuracy::Exact;
+            }
+        }
+    }
+
+    /// Returns the slots among `slots` that are uncounted, and those whose count may be wrong.
+    pub(crate) fn slots_to_recount(&self, slots: &SlotSet, now: UnixMillis) -> (SlotSet, SlotSet) {
+        let mut counts = self.0.lock();
+        let (mut uncounted, mut inexact) = (SlotSet::default(), SlotSet::default());
+        if now < std::mem::replace(&mut counts.examined_at, now) {
+            counts.candidates = SlotSet::all();
+        }
+        let mut candidates = counts.candidates.clone();
+        candidates.intersect(slots);
+        for slot in candidates.iter() {
+            match counts.accuracy(slot, now) {
+                Accuracy::Uncounted => uncounted.insert(slot),
+                Accuracy::Approximate => inexact.insert(slot),
+                Accuracy::Exact if counts.has_expiring(slot) => {}
+                Accuracy::Exact => drop(counts.candidates.remove(slot)),
+            }
+        }
+        (uncounted, inexact)
+    }
+
+    /// Begins a recount of the slots of `run`.
+    pub(crate) fn begin(&self, run: SlotRun) -> Recount {
+        let counts = self.0.lock();
+        let changes = |slot| counts.slots.get(usize::from(slot)).map_or(0, |state| state.changes);
+        Recount(run.iter().map(|slot| (slot, changes(slot))).collect())
+    }
+
+    /// Completes a recount of the keys that were live at `now` under the flush versions `flush_versions`. All
+    /// commits that the recount may have seen must have been applied. Slots that changed since the recount
+    /// began keep their counts.
+    pub(crate) fn finish_recount(
+        &self,
+        recount: &Recount,
+        slot_counts: &RecountResult,
+        flush_versions: &Arc<Vec<Version>>,
+        now: UnixMillis,
+    ) {
+        let mut counts = self.0.lock();
+        if !Arc::ptr_eq(&counts.flush_versions, flush_versions) {
+            return;
+        }
+        let mut found = slot_counts.0.iter().peekable();
+        for &(slot, changes) in &recount.0 {
+            let is_unchanged = counts.finish_recount(slot, changes, now);
+            while let Some((_, db, slot_count)) = found.next_if(|(at, ..)| *at == slot) {
+                if is_unchanged && let Some(stored) = counts.slot_count_mut(slot, *db) {
+                    *stored = *slot_count;
+                }
+            }
+        }
+    }
+
+    /// The live keys of `slots` at `now`, by database. Uncounted slots are extrapolated from the others.
+    pub(crate) fn count(&self, slots: &SlotSet, now: UnixMillis) -> Vec<KeyCount> {
+        let counts = self.0.lock();
+        let is_counted = |slot: &Slot| {
+            counts.slots.get(usize::from(*slot)).is_some_and(|s| s.accuracy != Accuracy::Uncounted)
+        };
+        let counted_slots: Vec<Slot> = slots.iter().filter(is_counted).collect();
+        let scaled = |count: u64| match counted_slots.len() {
+            0 => 0,
+            counted_slots if counted_slots == slots.len() => count,
+            counted_slots => u64::try_from(u128::from(count) * slots.len() as u128 / counted_slots as u128)
+                .unwrap_or(u64::MAX),
+        };
+        let of_database = |slot_counts: &Vec<SlotCount>| {
+            let mut sum = KeyCount::default();
+            for slot_count in counted_slots.iter().filter_map(|slot| slot_counts.get(usize::from(*slot))) {
+                sum += slot_count.at(now);
+            }
+            KeyCount { keys: scaled(sum.keys), expiring: scaled(sum.expiring), ttl_ms: scaled(sum.ttl_ms) }
+        };
+        counts.databases.iter().map(of_database).collect()
+    }
+
+    /// The first contiguous range within `run` whose slots may have live keys of `db`, limited to
+    /// [`LIVE_SLOTS_MAX`] slots.
+    pub(crate) fn first_live_run(&self, db: u8, run: SlotRun, now: UnixMillis) -> Option<SlotRun> {
+        let counts = self.0.lock();
+        let slot_counts = counts.databases.get(usize::from(db));
+        let may_have_live_keys = |slot: &Slot| {
+            let slot_count = slot_counts.and_then(|slot_counts| slot_counts.get(usize::from(*slot)));
+            let keys = slot_count.map_or(0, |slot_count| slot_count.at(now).keys);
+            keys > 0 || counts.accuracy(*slot, now) != Accuracy::Exact
+        };
+        let first = run.iter().find(may_have_live_keys)?;
+        let last = (first..=run.last).take(LIVE_SLOTS_MAX).take_while(may_have_live_keys).last()?;
+        Some(SlotRun { first, last })
+    }
+}
+
+impl Counts {
+    fn slot_count_mut(&mut self, slot: Slot, db: u8) -> Option<&mut SlotCount> {
+        self.candidates.insert(slot);
+        let db = usize::from(db);
+        if self.databases.len() <= db {
+            self.databases.resize_with(db + 1, Vec::new);
+        }
+        let slot_counts = self.databases.get_mut(db)?;
+        if slot_counts.is_empty() {
+            slot_counts.resize(usize::from(SLOTS), SlotCount::default());
+        }
+        slot_counts.get_mut(usize::from(slot))
+    }
+
+    fn apply(&mut self, slot: Slot, db: u8, change: ExpiryTransition) {
+        let Some(state) = self.slots.get_mut(usize::from(slot)) else { return };
+        state.record_change(if change.before.is_some() { Accuracy::Exact } else { Accuracy::Approximate });
+        let as_of = state.as_of;
+        let Some(slot_count) = self.slot_count_mut(slot, db) else { return };
+        // Guess that a written key already existed, and that a deleted key existed if the slot has any key.
+        let has_persistent_keys = slot_count.persistent > 0;
+        let guess = if change.after == EffectiveExpiry::ABSENT && has_persistent_keys {
+            EffectiveExpiry::NEVER
+        } else {
+            change.after
+        };
+        let before = change.before.unwrap_or(guess);
+        if before.is_live_at(as_of) {
+            slot_count.remove(before);
+        }
+        if change.after.is_live_at(as_of) {
+            slot_count.add(change.after);
+        }
+    }
+
+    /// If the change counter of `slot` still equals `changes`, resets its counts to zero, marks it exact and
+    /// returns `true`.
+    fn finish_recount(&mut self, slot: Slot, changes: u32, as_of: UnixMillis) -> bool {
+        let Some(state) = self.slots.get_mut(usize::from(slot)).filter(|state| state.changes == changes)
+        else {
+            return false;
+        };
+        (state.accuracy, state.as_of) = (Accuracy::Exact, as_of);
+        self.candidates.insert(slot);
+        let slot_counts =
+            self.databases.iter_mut().filter_map(|slot_counts| slot_counts.get_mut(usize::from(slot)));
+        slot_counts.for_each(|slot_count| *slot_count = SlotCount::default());
+        true
+    }
+
+    fn has_expiring(&self, slot: Slot) -> bool {
+        let mut slot_counts =
+            self.databases.iter().filter_map(|slot_counts| slot_counts.get(usize::from(slot)));
+        slot_counts.any(|slot_count| slot_count.expiring > 0)
+    }
+
+    fn accuracy(&self, slot: Slot, now: UnixMillis) -> Accuracy {
+        let Some(&SlotState { accuracy, as_of, .. }) = self.slots.get(usize::from(slot)) else {
+            return Accuracy::Uncounted;
+        };
+        let mut slot_counts =
+            self.databases.iter().filter_map(|slot_counts| slot_counts.get(usize::from(slot)));
+        // A count as of a later time omits keys that are live now: the clock has been set back since.
+        if now < as_of || slot_counts.any(|slot_count| slot_count.is_inexact(now)) {
+            accuracy.min(Accuracy::Approximate)
+        } else {
+            accuracy
+        }
+    }
+}
+
+impl SlotState {
+    /// Records a change, and lowers the slot's accuracy to at most `accuracy`.
+    fn record_change(&mut self, accuracy: Accuracy) {
+        self.changes = self.changes.wrapping_add(1);
+        self.accuracy = self.accuracy.min(accuracy);
+    }
+}

@@ -1,0 +1,106 @@
+//! A key's effective expiry, derived from all its rows.
+
+use super::{Record, Register};
+use crate::elements::Elements;
+use crate::row::{Body, Row};
+use crate::version::{UnixMillis, Version};
+
+/// A key's effective expiry: the first Unix millisecond at which the key no longer exists for any read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct EffectiveExpiry(u64);
+
+impl EffectiveExpiry {
+    /// The key does not exist.
+    pub(crate) const ABSENT: EffectiveExpiry = EffectiveExpiry(0);
+    /// The key never expires.
+    pub(crate) const NEVER: EffectiveExpiry = EffectiveExpiry(u64::MAX);
+
+    /// The effective expiry of a value with `expiry`.
+    pub(crate) fn from_expiry(expiry: Option<UnixMillis>) -> EffectiveExpiry {
+        expiry.map_or(EffectiveExpiry::NEVER, |at| EffectiveExpiry(at.0.min(u64::MAX - 1)))
+    }
+
+    /// Whether the key still exists at `now`.
+    pub(crate) fn is_live_at(self, now: UnixMillis) -> bool {
+        self.0 > now.0
+    }
+
+    /// The expiry time; `None` if the key never expires.
+    pub(crate) fn expires_at(self) -> Option<u64> {
+        (self != EffectiveExpiry::NEVER).then_some(self.0)
+    }
+
+    /// The effective expiry of a key whose only row is `row`, under the flush version `flush_version`.
+    pub(crate) fn from_row(row: &Row<'_>, flush_version: Version) -> EffectiveExpiry {
+        match (Register::of(row), row.body) {
+            (Some(register), _) if register.version > flush_version => register.effective_expiry(),
+            (Some(_), _) => EffectiveExpiry::ABSENT,
+            (None, Body::Counter { base, .. }) if base == flush_version && row.version > flush_version => {
+                EffectiveExpiry::NEVER
+            }
+            (None, Body::Counter { .. }) => EffectiveExpiry::ABSENT,
+            (None, _) => Record::from_row(row).effective_expiry(flush_version),
+        }
+    }
+}
+
+impl Register<'_> {
+    fn effective_expiry(&self) -> EffectiveExpiry {
+        if self.value.is_some() { EffectiveExpiry::from_expiry(self.expiry) } else { EffectiveExpiry::ABSENT }
+    }
+}
+
+impl Record {
+    /// The effective expiry under the flush version `flush_version`: the key has a [view](Record::view) before that
+    /// time, and none after. Cheap for keys without siblings.
+    pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {
+        let elements = self.elements().map(|elements| elements.since(flush_version));
+        let collection = elements.filter(|elements| elements.kind().is_some());
+        // A string takes precedence over elements.
+        self.effective_string_expiry(flush_version).max(
+            collection
+                .map_or(EffectiveExpiry::ABSENT, |elements| EffectiveExpiry::from_expiry(elements.expiry())),
+        )
+    }
+
+    /// The effective expiry of the key's string value.
+    pub(super) fn effective_string_expiry(&self, flush_version: Version) -> EffectiveExpiry {
+        if self.has_sibling_cells() {
+            self.apply_flush_version(flush_version).effective_sibling_expiry()
+        } else {
+            self.effective_plain_expiry(flush_version)
+        }
+    }
+
+    /// The effective expiry of the [plain view](Record::plain_view).
+    fn effective_plain_expiry(&self, flush_version: Version) -> EffectiveExpiry {
+        let register = self.register().filter(|register| register.version > flush_version);
+        let elements = self.elements().map(|elements| elements.since(flush_version));
+        let elements = elements.as_deref();
+        let exists = register.is_some_and(|register| register.value.is_some())
+            && !elements.is_some_and(Elements::is_rewritten)
+            || elements.is_some_and(Elements::has_string)
+            || self.active_counters_above(flush_version).next().is_some();
+        match elements.and_then(Elements::deadline) {
+            _ if !exists => EffectiveExpiry::ABSENT,
+            Some(deadline) => EffectiveExpiry::from_expiry(deadline),
+            None if register.is_some_and(|register| register.is_swept()) => EffectiveExpiry::ABSENT,
+            None => EffectiveExpiry::from_expiry(register.and_then(|register| register.expiry)),
+        }
+    }
+
+    /// The latest effective expiry of any visible value.
+    fn effective_sibling_expiry(&self) -> EffectiveExpiry {
+        let state = self.sibling_state();
+        let live = state.set.siblings().iter().filter(|sibling| sibling.is_live(UnixMillis(0)));
+        let longest = live
+            .map(|sibling| EffectiveExpiry::from_expiry(sibling.expiry))
+            .fold(EffectiveExpiry::ABSENT, EffectiveExpiry::max);
+        match state.plain {
+            Some(dot) if !state.set.seen().covers(dot) => {
+                longest.max(self.effective_plain_expiry(Version::ZERO))
+            }
+            _ => longest,
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Applies flush versions and GC watermarks to records.
+
+use super::{EXPIRY, Record, RecordBuilder, Register, SIBLINGS, TOMBSTONE};
+use crate::elements::Elements;
+use crate::version::{Hlc, UnixMillis, Version};
+
+impl Record {
+    /// Applies the flush version `flush_version`: drops every row at or below it, and makes the register at least a
+    /// tombstone of that version. [`Version::ZERO`] means no flush.
+    pub fn apply_flush_version(&self, flush_version: Version) -> Record {
+        let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
+        if flush_version == Version::ZERO
+            || self.is_purge_marker()
+            || self.base() > flush_version && cells.all(|version| version > flush_version)
+        {
+            return self.clone();
+        }
+        let mut builder = RecordBuilder::from(self);
+        builder.counters.retain(|cell| cell.version > flush_version);
+        builder.siblings.retain(|cell| cell.version > flush_version);
+        if self.base() <= flush_version {
+            builder.register =
+                Some(Register { version: flush_version, expiry: None, value: None, encoding: None });
+        }
+        builder.build()
+    }
+
+    /// Drops the elements at or below `flush_version`, so that each reader does not have to filter them.
+    pub(crate) fn without_flushed_elements(self, flush_version: Version) -> Record {
+        match self.elements().map(|elements| elements.above(flush_version)) {
+            Some(elements) => self.with_elements(elements),
+            None => self,
+        }
+    }
+
+    /// A quick check, on the flags byte, of whether the record can be dead at any GC watermark. Plain values
+    /// without an expiry and absent keys never are.
+    pub fn may_be_dead(&self) -> bool {
+        let is_empty = |elements: &Elements| elements.kind().is_none();
+        self.head().first().is_some_and(|flags| flags & (TOMBSTONE | EXPIRY | SIBLINGS) != 0)
+            || self.elements().is_some_and(is_empty)
+    }
+
+    /// Whether the key is dead at the GC watermark `gc_watermark`: its register is at or below the watermark, and
+    /// is either a tombstone that no counter is based on or a value that had expired by then. This depends
+    /// only on the rows, not on a clock, so replicas with the same rows agree.
+    pub fn is_dead_at(&self, gc_watermark: Hlc) -> bool {
+        if !self.may_be_dead() {
+            return false;
+        }
+        if self
+            .elements()
+            .is_some_and(|elements| elements.kind().is_some() || elements.newest().hlc > gc_watermark)
+        {
+            return false;
+        }
+        if self.has_siblings() {
+            return self.siblings_are_dead_at(gc_watermark);
+        }
+        let has_expired = self.string_expiry().is_some_and(|at| at.0 <= gc_watermark.millis());
+        if self.head().is_empty() {
+            return has_expired || !self.has_string();
+        }
+        let Some(register) =
+            self.register().filter(|r| r.version.hlc <= gc_watermark && !self.is_purge_marker())
+        else {
+            return false;
+        };
+        let is_deleted = match self.string_expiry() {
+            Some(_) => has_expired,
+            None => !self.has_string() && self.active_counters().next().is_none(),
+        };
+        // A counter with a newer base outlives the register: the database was flushed in between.
+        is_deleted && self.counters().all(|cell| cell.base <= register.version)
+    }
+
+    /// Applies the GC watermark `gc_watermark`: if the key is dead, drops the register and every older row.
+    ///
+    /// A completely dead key leaves a *purge marker*, which has no rows and the digest of [`Record::ABSENT`].
+    /// The marker counts as expired (its expiry is the watermark), so an increment writes a new register, and
+    /// siblings start on a new base.
+    pub fn apply_gc_watermark(&self, gc_watermark: Hlc) -> Record {
+        if !self.is_dead_at(gc_watermark) {
+            return self.clone();
+        }
+        let mut builder = RecordBuilder::from(self);
+        builder.counters.retain(|cell| cell.version.hlc > gc_watermark);
+        builder.siblings.retain(|cell| cell.version.hlc > gc_watermark);
+        builder.elements = Elements::default();
+        let expiry = Some(UnixMillis(gc_watermark.millis()));
+        builder.register = Some(Register { version: Version::ZERO, expiry, value: None, encoding: None });
+        builder.build()
+    }
+
+    /// Whether this is the purge marker of a dead key.
+    pub fn is_purge_marker(&self) -> bool {
+        self.register().is_some_and(|register| register.version == Version::ZERO)
+    }
+}

@@ -1,0 +1,137 @@
+//! The store's part of eviction: size accounting and sampling of keys with their access statistics.
+//!
+//! File sizes are no measure of live data, because files retain overwritten and deleted rows until they are
+//! compacted.
+
+use super::Store;
+use crate::access_stats::AccessStats;
+use crate::error::StorageError;
+use crate::key::KeyRef;
+use crate::scan::{self, Detail, PREFIX_END, ScanSpec};
+use crate::slots::{SlotRun, SlotSet};
+use crate::tree::PrefixRange;
+use crate::version::{UnixMillis, Version};
+
+/// Overhead of a key, in addition to its name and its record.
+const KEY_OVERHEAD_BYTES: usize = 8;
+
+/// A request to measure one page of keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MeasureRequest {
+    /// The position prefix at which the page begins.
+    pub from: u64,
+    /// The page ends at a prefix boundary after this many keys, including dead ones.
+    pub keys: usize,
+    /// Keys that have expired at this time are not counted.
+    pub now: UnixMillis,
+    /// The slots of interest.
+    pub selected: SlotSet,
+    /// Whether to return the keys of those slots as samples, and skip all other slots.
+    pub with_samples: bool,
+}
+
+/// The size of a page's keys and values, before compression.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MeasuredPage {
+    pub bytes: u64,
+    /// The part of `bytes` in the chosen slots.
+    pub selected_bytes: u64,
+    /// The part of `bytes` in keys without an expiry.
+    pub persistent_bytes: u64,
+    pub samples: Vec<EvictionSample>,
+    /// The position prefix of the next page; `None` at the end of the ring.
+    pub next: Option<u64>,
+}
+
+/// An eviction candidate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EvictionSample {
+    pub db: u8,
+    pub key: Vec<u8>,
+    /// The version of its newest row.
+    pub version: Version,
+    pub bytes: u64,
+    pub expiry: Option<UnixMillis>,
+    /// The time of its last write or [known](AccessStats) read.
+    pub used_at: UnixMillis,
+    /// Its recent read count.
+    pub reads: u16,
+}
+
+impl Store {
+    /// Measures a page of live keys. Also removes the elements of any deleted collection that it finds,
+    /// because compaction does not, and tombstone GC runs late. May block; calls must not overlap.
+    pub fn measure(&self, request: &MeasureRequest) -> Result<MeasuredPage, StorageError> {
+        let (mut page, mut keys_left) = (MeasuredPage::default(), request.keys);
+        let runs = if request.with_samples { request.selected.runs() } else { SlotSet::all().runs() };
+        for run in runs.into_iter().map(SlotRun::prefixes).filter(|run| run.end > request.from) {
+            let run = PrefixRange { from: run.from.max(request.from), ..run };
+            keys_left = keys_left.saturating_sub(self.measure_run(request, run, keys_left, &mut page)?);
+            if keys_left == 0 {
+                page.next = page.next.or((run.end < PREFIX_END).then_some(run.end));
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    /// Adds about `keys_max` keys of `run` to `page`. Returns the number scanned.
+    fn measure_run(
+        &self,
+        request: &MeasureRequest,
+        run: PrefixRange,
+        keys_max: usize,
+        page: &mut MeasuredPage,
+    ) -> Result<usize, StorageError> {
+        let visibility = self.visibility();
+        let range = ScanSpec { db: None, from: run.from, end: run.end, detail: Detail::Digest(&visibility) };
+        let (mut scanned, mut deleted) = (0, Vec::new());
+        page.next = scan::each_key(self.engine.as_ref(), range, &|_, _| true, &mut |key_info| {
+            scanned = key_info.keys;
+            let Some((db, key, record)) = key_info.entry else { return true };
+            let record = visibility
+                .apply_gc_watermark(key_info.slot, record)
+                .without_flushed_elements(visibility.flush_version(db));
+            let effective_expiry = record.effective_expiry(visibility.flush_version(db));
+            if effective_expiry.is_live_at(request.now) {
+                let bytes = (KEY_OVERHEAD_BYTES + key.len() + record.bytes() + key_info.omitted_bytes) as u64;
+                let is_selected = request.selected.contains(key_info.slot);
+                page.bytes += bytes;
+                page.persistent_bytes += if effective_expiry.expires_at().is_none() { bytes } else { 0 };
+                page.selected_bytes += if is_selected { bytes } else { 0 };
+                if request.with_samples {
+                    let (read_at, reads) = self.access_stats.get(KeyRef::new(db, key).hash64());
+                    let (version, expiry) =
+                        (record.newest_version(), effective_expiry.expires_at().map(UnixMillis));
+                    let used_at = read_at.max(UnixMillis(version.hlc.millis()));
+                    page.samples.push(EvictionSample {
+                        db,
+                        key: key.to_vec(),
+                        version,
+                        bytes,
+                        expiry,
+                        used_at,
+                        reads,
+                    });
+                }
+            } else if key_info.elements > 0 && record.elements().is_none() && record.base() != Version::ZERO {
+                deleted.push((db, key.to_vec(), record.base()));
+            }
+            scanned < keys_max
+        })?;
+        for (db, key, base) in deleted {
+            self.remove_elements_until(KeyRef::new(db, &key), base)?;
+        }
+        Ok(scanned)
+    }
+
+    /// Total size of the rows committed since the store was opened.
+    pub fn bytes_written(&self) -> u64 {
+        self.space.written()
+    }
+
+    /// The access statistics of keys.
+    pub fn access_stats(&self) -> &AccessStats {
+        &self.access_stats
+    }
+}

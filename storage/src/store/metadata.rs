@@ -1,0 +1,150 @@
+//! Small metadata records: the callers' records, by name, and the store's clock mark.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::Store;
+use crate::batch::Batch;
+use crate::engine::Advance;
+use crate::error::StorageError;
+use crate::family::Family;
+use crate::options::FsyncPolicy;
+use crate::version::{Hlc, UnixMillis};
+
+pub(super) const META_CLOCK_MARK: &str = "storage.clock_mark";
+/// Prefix of the callers' record names, so that they cannot collide with the store's own.
+const META_USER_PREFIX: &str = "user.";
+/// Sorts after all names with that prefix.
+const META_USER_END: &str = "user/";
+
+/// The record that is written to probe for free space.
+const PROBE: &str = "room";
+
+/// How far the clock mark is set ahead of the row that raises it. Commits therefore move it once per this
+/// interval.
+const CLOCK_MARK_LEAD_MS: u64 = 400;
+
+impl Store {
+    /// Returns the metadata record `name`, if it exists.
+    pub fn meta_get(&self, name: &str) -> Result<Option<Vec<u8>>, StorageError> {
+        if let Some(bytes) = self.pending_meta.lock().get(name) {
+            return Ok(Some(bytes.clone()));
+        }
+        self.engine.get(Family::Meta, [META_USER_PREFIX, name].concat().as_bytes())
+    }
+
+    /// Writes the metadata record `name` and syncs it. For small data, such as the node's identity, topology
+    /// and clock.
+    ///
+    /// If the disk is too full even for that, the record is kept in memory until space is available, so that
+    /// the node can start and serve reads.
+    pub fn meta_put(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
+        let mut pending = self.pending_meta.lock();
+        pending.insert(name.into(), bytes.into());
+        match self.write_user_meta(&pending) {
+            Ok(()) => pending.clear(),
+            Err(StorageError::Full { .. }) => {}
+            Err(error) => {
+                pending.remove(name);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Store::meta_put`], but fails instead of keeping the record in memory.
+    ///
+    /// # Errors
+    /// [`StorageError::Full`] if the disk is full.
+    pub fn meta_put_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
+        self.write_user_meta(&BTreeMap::from([(name.to_string(), bytes.to_vec())]))
+    }
+
+    /// Atomically replaces all the callers' metadata records with `records`, and syncs.
+    pub fn meta_replace_all(&self, records: &[(&str, &[u8])]) -> Result<(), StorageError> {
+        let mut batch = Batch::default();
+        let (first, end) = (META_USER_PREFIX.as_bytes(), Some(META_USER_END.as_bytes()));
+        self.engine.walk_range(Family::Meta, first, end, &mut |name, _| {
+            batch.delete(Family::Meta, name);
+            Ok(Advance::Next)
+        })?;
+        for (name, bytes) in records {
+            batch.put_meta(&[META_USER_PREFIX, name].concat(), bytes);
+        }
+        self.write_meta(&mut batch)?;
+        self.sync()
+    }
+
+    fn write_user_meta(&self, records: &BTreeMap<String, Vec<u8>>) -> Result<(), StorageError> {
+        let mut batch = Batch::default();
+        for (name, bytes) in records {
+            batch.put_meta(&[META_USER_PREFIX, name].concat(), bytes);
+        }
+        self.write_meta(&mut batch)?;
+        self.sync()
+    }
+
+    /// Writes metadata records without syncing. [`Store::sync`] makes them durable in a separate step, so
+    /// that no commit waits for the sync, either on a lock of the caller's or inside the engine.
+    pub(super) fn write_meta(&self, batch: &mut Batch) -> Result<(), StorageError> {
+        self.check_poison()?;
+        self.engine.write(batch.encoded(), false).map_err(|error| self.fail(&error))
+    }
+
+    /// Resumes writes once space is available, and writes the pending metadata records. An error means that
+    /// the engine still cannot write.
+    pub(super) fn resume_writes(&self) -> Result<(), StorageError> {
+        self.engine.make_writable()?;
+        self.write_rejected_rows()?;
+        let mut pending = self.pending_meta.lock();
+        // Write at least one record, as a probe.
+        pending.entry(PROBE.into()).or_default();
+        self.write_user_meta(&pending)?;
+        pending.clear();
+        Ok(())
+    }
+
+    /// Raises the clock mark to at least `hlc`, as durably as a commit. For timestamps that this node assigns
+    /// to rows stored elsewhere. Writes only if the mark is behind, which happens at most a few times per
+    /// second.
+    pub fn persist_clock(&self, hlc: Hlc) -> Result<(), StorageError> {
+        if hlc <= self.clock_mark() {
+            return Ok(());
+        }
+        self.raise_clock_mark(hlc)?;
+        if self.fsync == FsyncPolicy::Always { self.sync() } else { Ok(()) }
+    }
+
+    /// The clock mark: a persisted upper bound on all row timestamps, less than half a second ahead of the
+    /// newest. A node that assigns only later timestamps never repeats a version, regardless of its wall
+    /// clock.
+    pub fn clock_mark(&self) -> Hlc {
+        Hlc(self.clock_mark.load(Ordering::Acquire))
+    }
+
+    /// How long a process that has opened this store at `now` must wait before it contacts its peers: at most
+    /// 400 ms.
+    ///
+    /// Its hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still be in the
+    /// future. That lead would spread through the cluster and add to the clock skew, until healthy nodes reject
+    /// each other's messages. CockroachDB waits at startup for a similar reason.
+    pub fn startup_delay(&self, now: UnixMillis) -> Duration {
+        Duration::from_millis(self.clock_mark().millis().saturating_sub(now.0).min(CLOCK_MARK_LEAD_MS))
+    }
+
+    /// Moves the clock mark ahead of `hlc` if it is behind. Later writes follow it in the log, so no row can
+    /// survive a crash without the mark that covers it.
+    pub(super) fn raise_clock_mark(&self, hlc: Hlc) -> Result<(), StorageError> {
+        let _exclusive = self.meta_lock.lock();
+        if hlc <= self.clock_mark() {
+            return Ok(());
+        }
+        let mark = hlc.0.saturating_add(CLOCK_MARK_LEAD_MS << 16);
+        let mut batch = Batch::default();
+        batch.put_meta(META_CLOCK_MARK, &mark.to_be_bytes());
+        self.write_meta(&mut batch)?;
+        self.clock_mark.store(mark, Ordering::Release);
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! The store's part of salvage, and incomplete slots, which serve no reads or key counts until anti-entropy
+//! has restored them.
+
+use super::Store;
+use crate::batch::Batch;
+use crate::engine::Tier;
+use crate::error::StorageError;
+use crate::family::Family;
+use crate::hints;
+use crate::incomplete;
+use crate::key::{KeyRef, Projection, Slot};
+use crate::read::{self, RecordAssembler, Strings};
+use crate::record::Record;
+use crate::slots::{SlotRun, SlotSet};
+use crate::stats::CorruptionStats;
+use crate::version::Hlc;
+
+impl Store {
+    /// Statistics on detected corruption.
+    pub fn corruption_stats(&self) -> CorruptionStats {
+        CorruptionStats {
+            incomplete_slots: self.incomplete.all().len() as u64,
+            ..self.engine.corruption_stats()
+        }
+    }
+
+    /// Whether `slot` is complete: this node has not lost any row of it that it acknowledged. See
+    /// [`Store::mark_incomplete`].
+    pub fn is_complete(&self, slot: Slot) -> bool {
+        self.incomplete.check(std::iter::once(slot)).is_ok()
+    }
+
+    /// Salvages a [corrupt](Store::corruption_stats) store by replacing its files with a copy of all readable data.
+    /// Reads and writes continue, except for a final pause about as long as opening the store. Returns the
+    /// slots that lost rows. Blocks the calling thread.
+    ///
+    /// If the node `has_replicas` of its data, reads of those slots then fail, as after [`Store::mark_incomplete`].
+    /// Otherwise the loss is permanent, and older versions may reappear.
+    ///
+    /// # Errors
+    /// [`StorageError::Full`] if there is no space for a second copy of all rows, [`StorageError::Corrupt`]
+    /// if metadata records or hints are unreadable, and any I/O error. The store is then unchanged.
+    pub fn salvage(&self, has_replicas: bool) -> Result<SlotSet, StorageError> {
+        self.check_poison()?;
+        let mut lost = SlotSet::default();
+        self.engine.salvage(has_replicas, &mut |gaps, replace| {
+            gaps.iter()
+                .filter_map(|gap| SlotRun::overlapping(*gap))
+                .for_each(|run| lost.union_with(&SlotSet::of(&[run])));
+            let incomplete = if has_replicas { lost.clone() } else { SlotSet::default() };
+            let _exclusive = self.replacing.write();
+            // Superseded rows may reappear.
+            self.invalidate_key_counts();
+            self.write_incomplete(&incomplete, &SlotSet::all(), replace)
+        })?;
+        Ok(lost)
+    }
+
+    /// Durably declares `slots` incomplete: they may lack rows, so their reads fail until anti-entropy has
+    /// restored them from the other replicas. The slots are [marked for repair](Store::marked_slots), and
+    /// become complete when the marks are [cleared](Store::clear_marks).
+    pub fn mark_incomplete(&self, slots: &SlotSet) -> Result<(), StorageError> {
+        self.write_incomplete(slots, slots, |batch| self.write_meta(batch))?;
+        self.sync()
+    }
+
+    /// Calls `write` to persist that `slots` are incomplete, and that the Merkle trees of `stale` must be
+    /// rehashed.
+    fn write_incomplete(
+        &self,
+        slots: &SlotSet,
+        stale: &SlotSet,
+        write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        // Exclude `clear_marks`, whose caller listed the marks earlier.
+        let _removal = self.hints.begin_removal();
+        let current = self.incomplete.all();
+        let mut incomplete = SlotSet::clone(&current);
+        incomplete.union_with(slots);
+        let mut batch = Batch::default();
+        incomplete::put(&incomplete, &mut batch);
+        for slot in slots.iter() {
+            let current = self.engine.get(Family::Meta, hints::mark_name(slot).as_bytes())?;
+            let clock = self.clock_mark();
+            // A mark that is unchanged since it was listed is cleared after the anti-entropy session. Change
+            // it, to require another session.
+            let is_unchanged = current.as_deref() == Some(&clock.0.to_be_bytes()[..]);
+            batch.mark_for_repair(slot, if is_unchanged { Hlc(clock.0 + 1) } else { clock });
+        }
+        self.tree.make_stale(&stale.iter().collect::<Vec<_>>(), batch, |batch| {
+            // Must happen before any row disappears.
+            self.incomplete.store(incomplete);
+            write(batch).inspect_err(|_| self.incomplete.store(SlotSet::clone(&current)))
+        })
+    }
+
+    /// The local record of `key`, even if its slot is incomplete. For repair, which restores the missing
+    /// rows. May block on disk I/O. Returns `None` in the same case as [`Store::read_unless_large`].
+    pub fn read_for_repair(&self, key: KeyRef<'_>) -> Result<Option<Record>, StorageError> {
+        if self.is_complete(key.slot()) {
+            return self.read_unless_large(key, true);
+        }
+        let found = match key.projection {
+            Projection::Elements(ids) => Some(self.open_large(key)?.projection(ids)?),
+            _ => read::newest(
+                self.engine.as_ref(),
+                key,
+                Tier::Disk,
+                Strings::All,
+                self.large_elements,
+                &self.assembling,
+            )?,
+        };
+        Ok(found.map(RecordAssembler::into_record).map(|record| self.visible(key, record)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryDisk;
+    use crate::options::StoreOptions;
+    use crate::row::{Body, Cell, Row};
+    use crate::version::{UnixMillis, Version};
+
+    #[test]
+    fn an_incomplete_slot_is_read_again_once_its_mark_is_cleared() {
+        let disk = MemoryDisk::new();
+        let open = || {
+            let options = StoreOptions { row_cache_bytes: 0, ..StoreOptions::new("") };
+            Store::open_memory(&disk, &options).unwrap()
+        };
+        let store = open();
+        let (a, b) = (KeyRef::new(0, b"a"), KeyRef::new(0, b"b"));
+        let mut batch = store.batch();
+        for key in [a, b] {
+            let version = Version { hlc: Hlc(1), node: 1 };
+            batch.push(&Row { key, cell: Cell::Register, version, expiry: None, body: Body::Value(b"v") });
+        }
+        store.commit(&mut batch).unwrap();
+        let slots = SlotSet::of(&[SlotRun { first: a.slot(), last: a.slot() }]);
+        store.mark_incomplete(&slots).unwrap();
+        drop(store);
+        disk.crash(0);
+        let store = open();
+        assert!(store.read(a).is_err() && store.try_read(a).is_err());
+        assert!(store.read(b).is_ok() && store.read_for_repair(a).is_ok());
+        assert!(store.scan(None, 0, 1 << 32, 10, 1_000, true).is_err());
+        assert!(store.count_keys(&SlotSet::all(), UnixMillis(0)).is_err());
+        let marks = store.marked_slots().unwrap();
+        // The slot is declared incomplete again before its marks are cleared, so the earlier listing must not
+        // clear them.
+        store.mark_incomplete(&slots).unwrap();
+        store.clear_marks(&marks).unwrap();
+        assert!(store.read(a).is_err());
+        store.clear_marks(&store.marked_slots().unwrap()).unwrap();
+        assert!(store.read(a).is_ok() && store.marked_slots().unwrap().is_empty());
+        assert_eq!(store.corruption_stats().incomplete_slots, 0);
+    }
+}

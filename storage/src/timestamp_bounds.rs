@@ -1,0 +1,131 @@
+//! In-memory upper bounds on per-key timestamps, available without a read:
+//!
+//! - the key's latest string write, which a later write must supersede;
+//! - its latest read-modify-write (RMW), which may not be stored yet;
+//! - its latest RMW with an unknown outcome (rare);
+//! - the request time up to which another node has taken over its RMWs in a primary failover (rare).
+
+use std::sync::atomic::{AtomicU64, Ordering, fence};
+
+use crate::version::Hlc;
+
+/// Log2 of the number of key buckets, which take 1 MiB. About 2 in 100,000 writes collide with another key's
+/// write that is a millisecond newer.
+const BUCKETS_BITS: u32 = 16;
+
+/// Few enough to stay in the CPU cache.
+const RARE_BUCKETS: usize = 1 << u8::BITS;
+
+/// The highest timestamp of any register row and of any RMW, per bucket of keys. Never an underestimate. It
+/// overestimates if another key in the bucket is newer, and after a restart, when only the store-wide maximum
+/// is known.
+#[derive(Debug)]
+pub(crate) struct TimestampBounds {
+    initial: Hlc,
+    buckets: Box<[Bucket]>,
+    failovers: RareEvents,
+    unknown_outcomes: RareEvents,
+}
+
+/// The highest timestamp of a rare event, per bucket of keys.
+#[derive(Debug)]
+struct RareEvents([AtomicU64; RARE_BUCKETS]);
+
+impl RareEvents {
+    const fn new() -> RareEvents {
+        RareEvents([const { AtomicU64::new(0) }; RARE_BUCKETS])
+    }
+
+    fn raise(&self, hash: u64, clock: Hlc) {
+        if let Some(bucket) = self.bucket(hash) {
+            bucket.fetch_max(clock.0, Ordering::SeqCst);
+        }
+    }
+
+    fn newest(&self, hash: u64) -> Hlc {
+        Hlc(self.bucket(hash).map_or(0, |bucket| bucket.load(Ordering::Acquire)))
+    }
+
+    fn bucket(&self, hash: u64) -> Option<&AtomicU64> {
+        let [bucket, ..] = hash.to_le_bytes();
+        self.0.get(usize::from(bucket))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Bucket {
+    row: AtomicU64,
+    rmw: AtomicU64,
+}
+
+impl TimestampBounds {
+    /// Creates the bounds for a store that has no row newer than `initial`.
+    pub(crate) fn new(initial: Hlc) -> TimestampBounds {
+        TimestampBounds {
+            initial,
+            buckets: std::iter::repeat_with(Bucket::default).take(1 << BUCKETS_BITS).collect(),
+            failovers: RareEvents::new(),
+            unknown_outcomes: RareEvents::new(),
+        }
+    }
+
+    /// Records a row with timestamp `clock` for the key with `hash`.
+    pub(crate) fn raise(&self, hash: u64, clock: Hlc) {
+        if let Some(bucket) = self.bucket(hash)
+            && bucket.row.load(Ordering::Relaxed) < clock.0
+        {
+            bucket.row.fetch_max(clock.0, Ordering::AcqRel);
+        }
+    }
+
+    /// Upper bound on the timestamps of string writes to the key with `hash`.
+    pub(crate) fn row(&self, hash: u64) -> Hlc {
+        self.read(hash, |bucket| &bucket.row)
+    }
+
+    /// Records that an RMW with timestamp `clock` begins on the key with `hash`. For any concurrent commit,
+    /// either the RMW's read sees the row, or the commit sees the RMW through [`TimestampBounds::rmw`]: both sides
+    /// execute a full fence between their write and their read.
+    pub(crate) fn begin_rmw(&self, hash: u64, clock: Hlc) {
+        if let Some(bucket) = self.bucket(hash) {
+            bucket.rmw.fetch_max(clock.0, Ordering::SeqCst);
+        }
+        fence(Ordering::SeqCst);
+    }
+
+    /// Upper bound on the timestamps of RMWs of the key with `hash`.
+    pub(crate) fn rmw(&self, hash: u64) -> Hlc {
+        self.read(hash, |bucket| &bucket.rmw)
+    }
+
+    /// Records a primary failover: another node executes the RMWs of the key with `hash` that were requested
+    /// up to `requested_at`.
+    pub(crate) fn record_failover(&self, hash: u64, requested_at: Hlc) {
+        self.failovers.raise(hash, requested_at);
+    }
+
+    /// Upper bound on the request times of the key's RMWs that another node has taken over.
+    pub(crate) fn failed_over_until(&self, hash: u64) -> Hlc {
+        self.initial.max(self.failovers.newest(hash))
+    }
+
+    /// Records an RMW with an unknown outcome: other replicas may have or may still receive its row, with
+    /// timestamp `clock`.
+    pub(crate) fn record_unknown_outcome(&self, hash: u64, clock: Hlc) {
+        self.unknown_outcomes.raise(hash, clock);
+    }
+
+    /// Upper bound on the timestamps of the key's RMWs with an unknown outcome.
+    pub(crate) fn unknown_outcomes(&self, hash: u64) -> Hlc {
+        self.initial.max(self.unknown_outcomes.newest(hash))
+    }
+
+    fn read(&self, hash: u64, clock: impl Fn(&Bucket) -> &AtomicU64) -> Hlc {
+        let bound = self.bucket(hash).map_or(Hlc::ZERO, |bucket| Hlc(clock(bucket).load(Ordering::Acquire)));
+        self.initial.max(bound)
+    }
+
+    fn bucket(&self, hash: u64) -> Option<&Bucket> {
+        self.buckets.get(usize::try_from(hash >> (u64::BITS - BUCKETS_BITS)).ok()?)
+    }
+}

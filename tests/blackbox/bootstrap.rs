@@ -1,0 +1,194 @@
+//! Cluster bootstrap: when nodes form one cluster, and when they must not.
+
+use std::time::Duration;
+
+use crate::support::cluster::seeds;
+use crate::support::{Cluster, Node, Reply, eventually_equals, eventually_within, node};
+
+#[test]
+fn nodes_started_with_the_same_seeds_form_one_cluster() {
+    let cluster = Cluster::start(3);
+    let ids = |index: usize| {
+        let lines = cluster.client(index).run("CLUSTER NODES").text();
+        let mut ids: Vec<String> =
+            lines.lines().map(|line| line.split(' ').next().unwrap().to_string()).collect();
+        ids.sort();
+        ids
+    };
+    assert_eq!(ids(0).len(), 3);
+    assert!(ids(0).iter().all(|id| id.len() == 40), "{:?}", ids(0));
+    assert_eq!((ids(1), ids(2)), (ids(0), ids(0)));
+    // All nodes have the same ring.
+    let ranges = |index: usize| cluster.client(index).run("CLUSTER SLOTS");
+    assert_eq!((ranges(1), ranges(2)), (ranges(0), ranges(0)));
+}
+
+#[test]
+fn five_nodes_store_three_replicas_of_each_key_and_any_node_serves_it() {
+    let mut cluster = Cluster::start(5);
+    let mut clients = cluster.clients();
+    for key in 0..100 {
+        assert_eq!(clients[key % 5].run(&format!("SET key:{key} value:{key}")), Reply::ok());
+    }
+    for (index, client) in clients.iter_mut().enumerate() {
+        for key in 0..100 {
+            assert_eq!(
+                client.run(&format!("GET key:{key}")),
+                Reply::bulk(&format!("value:{key}")),
+                "through node {index}"
+            );
+        }
+        assert_eq!(client.run("DBSIZE"), Reply::Integer(100));
+    }
+    // Two of every key's three replicas are still up.
+    cluster.nodes[4].kill();
+    for key in 0..100 {
+        assert_eq!(clients[key % 4].run(&format!("GET key:{key}")), Reply::bulk(&format!("value:{key}")));
+        assert_eq!(clients[key % 4].run(&format!("SET key:{key} again")), Reply::ok());
+    }
+}
+
+#[test]
+fn peers_connect_even_if_only_clients_can_reach_the_announced_host() {
+    let mut cluster = Cluster::start_with(3, &["--announce-host", "127.0.0.9"]);
+    let nodes = cluster.client(0).run("CLUSTER NODES").text();
+    assert!(
+        nodes.lines().all(|line| line.contains(" 127.0.0.9:")),
+        "clients must get the announced host: {nodes}"
+    );
+    // During bootstrap, nodes dialed the seeds. After a restart, they dial the addresses that the members
+    // advertise.
+    for node in &mut cluster.nodes {
+        assert!(node.terminate().success());
+        node.restart();
+    }
+    cluster.wait_until_ready();
+    for client in &mut cluster.clients() {
+        assert_eq!(client.run("SET k v"), Reply::ok());
+    }
+}
+
+#[test]
+fn a_fresh_node_waits_for_seeds_that_it_cannot_reach() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = [Node::new(dir.path(), "early"), Node::new(dir.path(), "late")];
+    let seeds = seeds(&nodes);
+    nodes[0].start(&["--seeds", &seeds]);
+    let mut client = nodes[0].client_before_ready();
+    nodes[0].wait_for_log("waiting for the cluster to bootstrap");
+    nodes[0].wait_for_log("cannot connect to a peer yet");
+    assert!(nodes[0].cluster_info().unwrap_err().starts_with("UNAVAILABLE "));
+    let rejected = client.run("SET k v");
+    assert!(rejected.error().starts_with("UNAVAILABLE "), "{rejected:?}");
+
+    nodes[1].start(&["--seeds", &seeds]);
+    for node in &nodes {
+        eventually_equals("both nodes form one cluster", &Ok(("ok".to_string(), 2)), || node.cluster_info());
+        eventually_equals("both nodes are up", &0, || node.down_count());
+    }
+    assert_eq!(client.run("SET k v"), Reply::ok());
+    assert_eq!(nodes[1].client().run("GET k"), Reply::bulk("v"));
+}
+
+#[test]
+fn a_joining_node_serves_requests_immediately_and_is_assigned_slots() {
+    let cluster = Cluster::start(3);
+    cluster.client(0).run("SET k v");
+    let dir = tempfile::tempdir().unwrap();
+    let mut late = Node::new(dir.path(), "late");
+    late.start(&["--seeds", &seeds(&cluster.nodes)]);
+    let mut client = late.client_when_ready();
+    eventually_equals("the node joins", &Ok(("ok".to_string(), 4)), || late.cluster_info());
+    eventually_equals("the new node serves reads", &Reply::bulk("v"), || client.run("GET k"));
+    assert_eq!(client.run("SET k w"), Reply::ok());
+    assert_eq!(cluster.client(1).run("GET k"), Reply::bulk("w"));
+    let own = client.run("CLUSTER MYID").text();
+    let mut has_slots = || {
+        let lines = client.run("CLUSTER NODES").text();
+        let line = lines.lines().find(|line| line.starts_with(&own)).unwrap();
+        !line.ends_with("connected")
+    };
+    eventually_within(Duration::from_secs(120), "the new node owns slots", || {
+        if has_slots() { Ok(()) } else { Err("none") }
+    });
+    assert_eq!(cluster.client(2).run("GET k"), Reply::bulk("w"));
+}
+
+#[test]
+fn a_data_directory_with_another_cluster_name_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(dir.path(), "node");
+    node.start(&["--cluster-name", "one"]);
+    node.client_when_ready();
+    eventually_equals("the cluster forms", &Ok(("ok".to_string(), 1)), || node.cluster_info());
+    assert!(node.terminate().success());
+    node.start(&["--cluster-name", "two"]);
+    assert!(!node.wait_for_exit().success());
+    let log = node.log();
+    assert!(log.contains("cluster-name") && log.contains("\"one\"") && log.contains("\"two\""), "{log}");
+}
+
+#[test]
+fn a_port_in_use_is_named_in_the_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut first = Node::new(dir.path(), "first");
+    first.start(&[]);
+    first.client_when_ready();
+    let output = node::gyre()
+        .args(["server", "--bind", "127.0.0.1", "--port", &first.port.to_string(), "--dir"])
+        .arg(dir.path().join("second"))
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(text.contains(&format!("127.0.0.1:{}", first.port)) && text.contains("`port`"), "{text}");
+}
+
+#[test]
+fn a_node_that_lost_its_disk_rejoins_empty_with_its_id_and_a_higher_incarnation() {
+    let mut cluster = Cluster::start(3);
+    let mut client = cluster.client(0);
+    for key in 0..200 {
+        assert_eq!(client.run(&format!("SET key:{key} value")), Reply::ok());
+    }
+    assert_eq!(cluster.client(1).run("INCRBY counter 5"), Reply::Integer(5));
+    let id = cluster.client(2).status("node");
+    let before: i64 = cluster.client(2).status("incarnation").parse().unwrap();
+    cluster.nodes[2].kill();
+    assert_eq!(client.run("INCRBY counter 5"), Reply::Integer(10));
+    cluster.nodes[2].lose_disk();
+    let seeds = seeds(&cluster.nodes);
+    cluster.nodes[2].start(&["--seeds", &seeds, "--node-id", &id]);
+    cluster.wait_until_ready();
+    let log = cluster.nodes[2].log();
+    assert!(log.contains("its data directory is empty"), "the log must report the empty disk: {log}");
+    let mut restarted = cluster.client(2);
+    assert_eq!(restarted.status("node"), id);
+    let after: i64 = restarted.status("incarnation").parse().unwrap();
+    assert!(after > before, "incarnation {after} must exceed {before}");
+    for (count, client) in (11..).zip(&mut cluster.clients()) {
+        assert_eq!(client.run("INCRBY counter 1"), Reply::Integer(count));
+        for key in 0..200 {
+            assert_eq!(client.run(&format!("GET key:{key}")), Reply::bulk("value"), "key {key}");
+        }
+    }
+    // Later restarts increment the incarnation from that value.
+    assert!(cluster.nodes[2].terminate().success());
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    assert!(cluster.client(2).status("incarnation").parse::<i64>().unwrap() > after);
+}
+
+#[test]
+fn a_second_process_cannot_take_the_id_of_a_live_node() {
+    let cluster = Cluster::start(3);
+    let id = cluster.client(2).status("node");
+    let dir = tempfile::tempdir().unwrap();
+    let mut second = Node::new(dir.path(), "second");
+    second.start(&["--seeds", &seeds(&cluster.nodes), "--node-id", &id]);
+    second.wait_for_exit();
+    let log = second.log();
+    assert!(log.contains("another process"), "{log}");
+    assert_eq!(cluster.client(0).run("SET k v"), Reply::ok());
+    assert_eq!(cluster.nodes[0].down_count(), 0);
+}

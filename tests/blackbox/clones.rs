@@ -1,0 +1,268 @@
+//! Cloned data directories: started alongside the original, in place of it, or as a separate cluster.
+
+use tempfile::TempDir;
+
+use crate::support::cluster::seeds;
+use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals};
+
+const KEYS: usize = 200;
+
+fn write(client: &mut Client, value: &str) {
+    let lines: Vec<String> = (0..KEYS).map(|key| format!("SET key:{key} {value}")).collect();
+    assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
+}
+
+/// Returns the keys whose value is not `value`, with their replies.
+fn mismatches(client: &mut Client, value: &str) -> Vec<(usize, Reply)> {
+    let lines: Vec<String> = (0..KEYS).map(|key| format!("GET key:{key}")).collect();
+    let replies = client.pipeline(&lines).into_iter().enumerate();
+    replies.filter(|(_, reply)| *reply != Reply::bulk(value)).collect()
+}
+
+fn incarnation(client: &mut Client) -> i64 {
+    client.status("incarnation").parse().unwrap()
+}
+
+/// Clones every node's data directory. The clones get their own ports.
+fn clones(nodes: &[Node]) -> (TempDir, Vec<Node>) {
+    let dir = tempfile::tempdir().unwrap();
+    let clones = nodes.iter().enumerate().map(|(index, node)| node.copy(dir.path(), &format!("copy{index}")));
+    let clones = clones.collect();
+    (dir, clones)
+}
+
+/// Asserts that the node is fenced off: it logs the reason and exits with a failure status.
+fn assert_fenced(node: &mut Node) {
+    assert!(!node.wait_for_exit().success());
+    let log = node.log();
+    assert!(log.contains("another process runs as node") && log.contains("--new-cluster"), "{log}");
+}
+
+#[test]
+fn clones_of_a_whole_cluster_do_not_affect_the_original() {
+    let mut cluster = Cluster::start(3);
+    write(&mut cluster.client(0), "original");
+    for node in &mut cluster.nodes {
+        assert!(node.terminate().success());
+    }
+    let (_dir, mut clones) = clones(&cluster.nodes);
+    for node in &mut cluster.nodes {
+        node.restart();
+    }
+    cluster.wait_until_ready();
+
+    // The clones use each other as seeds, but their disks hold the original nodes' addresses.
+    let seeds = seeds(&clones);
+    for clone in &mut clones {
+        clone.start(&["--seeds", &seeds]);
+    }
+    for clone in &mut clones {
+        while clone.is_running() {
+            // The outcome does not matter.
+            let flush = || Client::try_connect(clone.address())?.try_run("FLUSHALL");
+            let _ = flush();
+        }
+        assert_fenced(clone);
+    }
+    for client in &mut cluster.clients() {
+        assert_eq!(mismatches(client, "original"), []);
+    }
+    assert!(cluster.nodes.iter_mut().all(Node::is_running));
+    assert!(
+        cluster.nodes.iter().any(|node| node.log().contains("a second process with the ID of a live node"))
+    );
+}
+
+#[test]
+fn a_clone_of_a_running_node_is_rejected() {
+    for count in [1, 3] {
+        let mut cluster = Cluster::start(count);
+        write(&mut cluster.client(0), "original");
+        let (_dir, mut clones) = clones(&cluster.nodes[..1]);
+        clones[0].start(&["--seeds", &seeds(&cluster.nodes)]);
+        assert_fenced(&mut clones[0]);
+        assert!(cluster.nodes[0].is_running());
+        assert_eq!(mismatches(&mut cluster.client(0), "original"), []);
+    }
+}
+
+#[test]
+fn the_process_that_starts_later_is_rejected_even_if_it_is_the_original() {
+    let mut cluster = Cluster::start(3);
+    write(&mut cluster.client(0), "first");
+    assert!(cluster.nodes[2].terminate().success());
+    let (_dir, mut clones) = clones(&cluster.nodes[2..]);
+    let seeds = seeds(&cluster.nodes);
+    clones[0].start(&["--seeds", &seeds]);
+    let mut client = clones[0].client_when_ready();
+    eventually_equals("the clone has replaced the original", &0, || clones[0].down_count());
+    eventually_equals("the clone accepts writes", &Reply::ok(), || client.run("SET moved yes"));
+    write(&mut client, "second");
+
+    cluster.nodes[2].restart();
+    assert_fenced(&mut cluster.nodes[2]);
+    assert!(clones[0].is_running());
+
+    // Once the clone has stopped, the original may rejoin. It serves no replica reads of data that it may
+    // have missed.
+    assert!(clones[0].terminate().success());
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    assert!(cluster.nodes[2].log().contains("another process has run as this node"));
+    let mut client = cluster.client(2);
+    client.run("CONSISTENCY ONE");
+    assert_eq!(mismatches(&mut client, "second"), []);
+}
+
+#[test]
+fn a_node_with_a_stale_data_directory_rejoins_immediately_but_serves_no_stale_read() {
+    let mut cluster = Cluster::start(3);
+    write(&mut cluster.client(0), "old");
+    assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(5));
+    cluster.nodes[2].terminate();
+    let (_dir, backup) = clones(&cluster.nodes[2..]);
+    for _ in 0..4 {
+        cluster.nodes[2].restart();
+        cluster.wait_until_ready();
+        cluster.nodes[2].terminate();
+    }
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    let before = incarnation(&mut cluster.client(2));
+    write(&mut cluster.client(2), "new");
+    assert_eq!(cluster.client(2).run("INCRBY counter 5"), Reply::Integer(10));
+    cluster.nodes[2].terminate();
+
+    cluster.nodes[2].restore(&backup[0]);
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    let mut client = cluster.client(2);
+    assert!(incarnation(&mut client) > before);
+    client.run("CONSISTENCY ONE");
+    assert_eq!(mismatches(&mut client, "new"), []);
+    client.run("CONSISTENCY QUORUM");
+    assert_eq!(client.run("INCRBY counter 5"), Reply::Integer(15));
+    // After a full anti-entropy pass, the node serves reads like any other replica.
+    eventually("the node serves replica reads for all its slots", || {
+        let status = client.run("GYRE STATUS");
+        if status.field("can-stop") == Some(&Reply::Integer(1)) { Ok(()) } else { Err(status) }
+    });
+    cluster.nodes[0].kill();
+    cluster.nodes[1].kill();
+    cluster.wait_until_marked_down(&[0, 1]);
+    client.run("CONSISTENCY ONE");
+    assert_eq!(mismatches(&mut client, "new"), []);
+    assert_eq!(client.run("GET counter"), Reply::bulk("15"));
+}
+
+#[test]
+fn a_rolling_restart_never_triggers_identity_fencing() {
+    let mut cluster = Cluster::start(3);
+    for round in 0..9 {
+        let index = round % 3;
+        if round < 6 {
+            cluster.nodes[index].kill();
+        } else {
+            cluster.nodes[index].terminate();
+        }
+        cluster.nodes[index].restart();
+        cluster.wait_until_ready();
+    }
+    for node in &cluster.nodes {
+        let log = node.log();
+        assert!(!log.contains("another process") && !log.contains("second process"), "{log}");
+    }
+}
+
+#[test]
+fn a_clone_can_become_a_separate_cluster_that_survives_a_restart() {
+    let cluster = Cluster::start(3);
+    let mut original = cluster.client(0);
+    write(&mut original, "original");
+    assert_eq!(original.run("SELECT 1"), Reply::ok());
+    assert_eq!(original.run("SET flushed v"), Reply::ok());
+    assert_eq!(original.run("FLUSHDB"), Reply::ok());
+    assert_eq!(original.run("SELECT 0"), Reply::ok());
+    let (_dir, mut clones) = clones(&cluster.nodes[..1]);
+    clones[0].start(&["--new-cluster"]);
+    let mut clone = clones[0].client_when_ready();
+    eventually_equals("the clone returns all keys", &Vec::new(), || mismatches(&mut clone, "original"));
+    assert_eq!(clone.run("SELECT 1"), Reply::ok());
+    assert_eq!(clone.run("GET flushed"), Reply::Null);
+    assert_eq!(clone.run("SELECT 0"), Reply::ok());
+    for name in ["cluster-id", "node"] {
+        assert_ne!(clone.status(name), original.status(name));
+    }
+    write(&mut clone, "tried");
+    let node = clone.status("node");
+    clones[0].terminate();
+    clones[0].restart();
+    let mut clone = clones[0].client_when_ready();
+    eventually_equals("the restarted clone returns all keys", &Vec::new(), || {
+        mismatches(&mut clone, "tried")
+    });
+    assert_eq!(clone.status("node"), node, "a restart must not create another cluster");
+    assert_eq!(clone.run("FLUSHALL"), Reply::ok());
+    assert_eq!(mismatches(&mut original, "original"), []);
+}
+
+#[test]
+fn clones_of_all_nodes_form_a_new_cluster_with_all_keys() {
+    let mut cluster = Cluster::start(5);
+    let mut original = cluster.client(0);
+    write(&mut original, "original");
+    for node in &mut cluster.nodes {
+        node.terminate();
+    }
+    let (_dir, mut clones) = clones(&cluster.nodes);
+    for node in &mut cluster.nodes {
+        node.restart();
+    }
+    let clone_seeds = seeds(&clones);
+    for clone in &mut clones {
+        clone.start(&["--new-cluster", "--cluster-name", "trial", "--seeds", &clone_seeds]);
+    }
+    for clone in &mut clones {
+        let mut client = clone.client_when_ready();
+        let formed = Ok(("ok".to_string(), 5));
+        eventually_equals("the clones form a cluster", &formed, || clone.cluster_info());
+        // The new node IDs give each key different replicas, so the keys must be handed off first.
+        eventually("all keys are readable", || match mismatches(&mut client, "original").len() {
+            0 => Ok(()),
+            missing => Err(missing),
+        });
+    }
+    cluster.wait_until_ready();
+    assert_eq!(clones[3].client().run("FLUSHALL"), Reply::ok());
+    assert_eq!(mismatches(&mut cluster.client(1), "original"), []);
+}
+
+#[test]
+fn a_clone_with_data_cannot_join_an_existing_cluster() {
+    let cluster = Cluster::start(3);
+    write(&mut cluster.client(0), "original");
+    let (_dir, mut clones) = clones(&cluster.nodes[..1]);
+    clones[0].start(&["--new-cluster", "--seeds", &seeds(&cluster.nodes)]);
+    assert!(!clones[0].wait_for_exit().success());
+    let log = clones[0].log();
+    assert!(log.contains("a node with data from another cluster cannot join"), "{log}");
+    assert_eq!(cluster.nodes[0].cluster_info(), Ok(("ok".to_string(), 3)));
+}
+
+#[test]
+fn nodes_find_each_other_through_their_seeds_after_all_addresses_change() {
+    let mut cluster = Cluster::start(3);
+    write(&mut cluster.client(0), "kept");
+    for node in &mut cluster.nodes {
+        node.terminate();
+        node.reassign_ports();
+    }
+    let seeds = seeds(&cluster.nodes);
+    for node in &mut cluster.nodes {
+        node.start(&["--seeds", &seeds]);
+    }
+    cluster.wait_until_ready();
+    for client in &mut cluster.clients() {
+        assert_eq!(mismatches(client, "kept"), []);
+    }
+}

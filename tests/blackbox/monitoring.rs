@@ -1,0 +1,91 @@
+//! Cluster-wide monitoring: any node reports the activity of all nodes.
+
+use crate::support::{Client, Cluster, Reply, eventually, eventually_equals};
+
+/// Starts three nodes that tolerate stalls on a busy machine and log every command as slow.
+fn start() -> Cluster {
+    let cluster = Cluster::start_with(3, &["--slowlog-log-slower-than", "0", "--stall-timeout-ms", "10000"]);
+    cluster.wait_until_marked_down(&[]);
+    cluster
+}
+
+#[test]
+fn the_overview_includes_the_activity_of_other_nodes_and_down_nodes() {
+    let mut cluster = start();
+    cluster.nodes[2].kill();
+    cluster.wait_until_marked_down(&[2]);
+    let mut client = cluster.client(1);
+    eventually("the first node reports the activity", || {
+        client.pipeline(&vec!["APPEND hot x".into(); 100]);
+        let overview = cluster.nodes[0].run_cli_json(&["top"]);
+        let node = |index: usize| {
+            let address = cluster.nodes[index].address().to_string();
+            overview["nodes"].as_array().unwrap().iter().find(|node| node["address"] == address).unwrap()
+        };
+        let is_complete = overview["commands"][0][0] == "append"
+            && overview["hot_keys"][0]["key"] == "hot"
+            && overview["slow_commands"][0]["command"] == "APPEND hot x"
+            && node(1)["traffic"]["p99_us"].is_u64()
+            && [0, 1].iter().any(|index| node(*index)["load"]["hints"].as_u64() > Some(0))
+            && node(2)["state"] == "down";
+        if is_complete { Ok(()) } else { Err(overview) }
+    });
+}
+
+#[test]
+fn gyre_all_runs_a_permitted_command_on_every_node() {
+    let mut cluster = start();
+    cluster.client(1).run("STRLEN slow");
+    cluster.nodes[2].kill();
+    let mut client = cluster.client(0);
+    eventually_equals(
+        "each node reports its own slow log",
+        &[Reply::Integer(0), Reply::Integer(1), Reply::Null],
+        || {
+            client.run("SLOWLOG RESET");
+            let all = client.run("GYRE ALL SLOWLOG LEN");
+            [0, 1, 2].map(|index| all.field(&cluster.nodes[index].address().to_string()).unwrap().clone())
+        },
+    );
+    assert!(client.run("GYRE ALL CONFIG RESETSTAT").error().starts_with("ERR GYRE ALL takes"));
+    assert_eq!(client.run("ACL SETUSER a on >b +gyre|all +latency"), Reply::ok());
+    assert_eq!(client.run("AUTH a b"), Reply::ok());
+    assert!(client.run("GYRE ALL SLOWLOG GET").error().starts_with("NOPERM"));
+    assert_eq!(client.run("GYRE ALL LATENCY LATEST").array().len(), 6);
+}
+
+/// The next command that `monitor` receives.
+fn next_command(monitor: &mut Client) -> String {
+    let Reply::Simple(line) = monitor.receive().unwrap() else { panic!("expected a simple string") };
+    line.split_once("] ").unwrap().1.replace('"', "")
+}
+
+#[test]
+fn a_monitor_sees_each_command_of_every_node_once_and_no_password() {
+    let cluster = start();
+    let mut monitor = cluster.client(0);
+    assert_eq!([monitor.run("MONITOR"), monitor.run("MONITOR")], [Reply::ok(), Reply::ok()]);
+    for mut client in cluster.clients() {
+        // The GET has to wait for the SET.
+        client.pipeline(&["SET k v", "GET k", "CONFIG GET port", "AUTH secret"].map(String::from));
+        assert_eq!([(); 3].map(|()| next_command(&mut monitor)), ["SET k v", "GET k", "AUTH (redacted)"]);
+    }
+    let is_listed = || cluster.client(0).run("CLIENT LIST").text().contains("flags=O");
+    assert!(is_listed());
+    assert_eq!(monitor.run("RESET"), Reply::Simple("RESET".into()));
+    assert!(!is_listed());
+}
+
+#[test]
+fn client_list_shows_buffers_and_queued_commands() {
+    let cluster = Cluster::start(1);
+    let [mut observer, mut mid_request, mut slow_reader] = [(); 3].map(|()| cluster.client(0));
+    mid_request.send_raw(b"MULTI\r\nPING\r\nGET unended").unwrap();
+    assert_eq!(slow_reader.call(&[b"SET", b"long", &vec![b'x'; 1 << 20]]), Reply::ok());
+    slow_reader.send_raw(&b"GET long\r\n".repeat(100)).unwrap();
+    eventually("both clients are listed", || {
+        let list = observer.run("CLIENT LIST").text();
+        let is_behind = |line: &str| line.contains(" events=rw ") && !line.contains(" omem=0 ");
+        if list.contains(" multi=1 qbuf=11 ") && list.lines().any(is_behind) { Ok(()) } else { Err(list) }
+    });
+}

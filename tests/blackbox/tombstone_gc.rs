@@ -1,0 +1,241 @@
+//! Tombstone GC: a tombstone is purged once every replica is known to have it. Deleted data is never
+//! resurrected, not even by a node that was down long enough to become an expired member.
+//!
+//! The grace period is ten seconds here instead of three days. Other timings are as in production: replicas
+//! check their progress every ten seconds, and before purging rows they wait for another anti-entropy session
+//! that starts twenty seconds later.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use crate::support::{Client, Cluster, Reply, eventually};
+
+const FLAGS: &[&str] = &[
+    "--tombstone-grace",
+    "10",
+    "--repair-interval",
+    "5",
+    "--repair-rate",
+    "100000",
+    "--ttl-sweep-interval",
+    "1",
+    // Members gossip the state of the hints that they hold every sixty rounds.
+    "--gossip-interval",
+    "250",
+    // As with the defaults, the hint window is shorter than the grace period.
+    "--hint-window",
+    "5",
+];
+const GRACE: Duration = Duration::from_secs(10);
+/// Upper bound on the time to purge tombstones, on a busy machine.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The output of `gyre status` for node `index`.
+fn status(cluster: &Cluster, index: usize) -> Value {
+    cluster.nodes[index].run_cli_json(&["status"])
+}
+
+fn purged(cluster: &Cluster, index: usize) -> u64 {
+    status(cluster, index)["purged-keys"].as_u64().unwrap()
+}
+
+/// Waits until each of `nodes` has purged `keys` keys since it started.
+fn wait_purged(cluster: &Cluster, nodes: &[usize], keys: u64) {
+    let deadline = Instant::now() + PURGE_TIMEOUT;
+    for &index in nodes {
+        while purged(cluster, index) < keys {
+            assert!(Instant::now() < deadline, "node {index}: {:#}", status(cluster, index));
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        assert_eq!(purged(cluster, index), keys, "node {index} purged too many keys");
+    }
+}
+
+/// Waits until the replicas agree on a GC watermark, which requires a full anti-entropy pass on each.
+fn wait_for_gc_watermark(cluster: &Cluster) {
+    let deadline = Instant::now() + PURGE_TIMEOUT;
+    while status(cluster, 0)["gc-watermark-age-seconds"].is_null() {
+        assert!(Instant::now() < deadline, "{:#}", status(cluster, 0));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+/// Counts the replicas that report `key` in the given state: `live`, `deleted` or `absent`.
+fn replicas_in_state(client: &mut Client, key: &str, state: &str) -> usize {
+    let output = client.run(&format!("GYRE REPLICAS {key}"));
+    let Some(Reply::Array(replicas)) = output.field("replicas") else { panic!("{output:?}") };
+    replicas.iter().filter(|replica| replica.field("state") == Some(&Reply::bulk(state))).count()
+}
+
+fn set_all(client: &mut Client, names: std::ops::Range<usize>) {
+    let lines: Vec<String> = names.map(|key| format!("SET d:{key} value-{key}")).collect();
+    assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
+}
+
+fn delete_all(client: &mut Client, names: std::ops::Range<usize>) {
+    let lines: Vec<String> = names.map(|key| format!("DEL d:{key}")).collect();
+    assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::Integer(1)));
+}
+
+/// Asserts that these keys are absent through every node, whichever replica serves the read.
+fn assert_absent(cluster: &Cluster, names: std::ops::Range<usize>) {
+    for mut client in cluster.clients() {
+        client.run("CONSISTENCY READ ONE");
+        let lines: Vec<String> = names.clone().map(|key| format!("GET d:{key}")).collect();
+        // A node that has just restarted forwards reads to its peers, and may not be connected to them yet.
+        let output = eventually("every read succeeds", || {
+            let replies = client.pipeline(&lines);
+            if replies.iter().any(|reply| matches!(reply, Reply::Error(_))) {
+                Err(replies)
+            } else {
+                Ok(replies)
+            }
+        });
+        let output: Vec<Reply> = output.into_iter().filter(|reply| *reply != Reply::Null).collect();
+        assert_eq!(output, []);
+    }
+    let mut client = cluster.client(0);
+    for key in names.step_by(37) {
+        assert_eq!(replicas_in_state(&mut client, &format!("d:{key}"), "live"), 0);
+    }
+}
+
+#[test]
+fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again() {
+    let cluster = Cluster::start_with(3, FLAGS);
+    let mut client = cluster.client(0);
+    set_all(&mut client, 0..300);
+    let counters: Vec<String> = (0..20).map(|key| format!("INCRBY c:{key} 5")).collect();
+    client.pipeline(&counters);
+    let short: Vec<String> = (0..40).map(|key| format!("SET e:{key} value PX 300")).collect();
+    client.pipeline(&short);
+    delete_all(&mut client, 0..200);
+    client.pipeline(&(0..10).map(|key| format!("DEL c:{key}")).collect::<Vec<_>>());
+    assert_eq!(status(&cluster, 0)["gc-watermark-age-seconds"], Value::Null, "there is no GC watermark yet");
+    wait_purged(&cluster, &[0, 1, 2], 200 + 10 + 40);
+    assert_absent(&cluster, 0..200);
+    let gc_watermark_seconds = status(&cluster, 1)["gc-watermark-age-seconds"].as_u64().unwrap();
+    assert!(gc_watermark_seconds >= GRACE.as_secs(), "{gc_watermark_seconds}");
+    assert_eq!(replicas_in_state(&mut client, "d:7", "absent"), 3);
+    assert_eq!(replicas_in_state(&mut client, "d:299", "live"), 3);
+    // Live keys are unaffected, and purged keys behave like new keys.
+    assert_eq!(client.run("DBSIZE"), Reply::Integer(100 + 10));
+    assert_eq!(client.run("GET d:299"), Reply::bulk("value-299"));
+    assert_eq!(client.run("INCR c:0"), Reply::Integer(1));
+    assert_eq!(client.run("INCR c:10"), Reply::Integer(6));
+    assert_eq!(client.run("SET d:0 again"), Reply::ok());
+    assert_eq!(cluster.client(2).run("GET d:0"), Reply::bulk("again"));
+}
+
+#[test]
+fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
+    // Two of four nodes go down, so no majority can expire them.
+    let mut cluster = Cluster::start_with(4, FLAGS);
+    let mut client = cluster.client(0);
+    set_all(&mut client, 0..400);
+    // Wait for a full anti-entropy pass, so that only the two down nodes can block tombstone GC later.
+    wait_for_gc_watermark(&cluster);
+    for down in [2, 3] {
+        cluster.nodes[down].kill();
+    }
+    cluster.wait_until_marked_down(&[2, 3]);
+    delete_all(&mut client, 0..300);
+    std::thread::sleep(GRACE * 4);
+    for up in [0, 1] {
+        let output = status(&cluster, up);
+        assert_eq!(output["purged-keys"], 0, "{output:#}");
+        let blocked_by = output["gc-blocked-by"].as_array().unwrap();
+        for down in [2, 3] {
+            assert!(
+                blocked_by.contains(&Value::from(cluster.nodes[down].address().to_string())),
+                "{output:#}"
+            );
+        }
+    }
+    for down in [2, 3] {
+        cluster.nodes[down].restart();
+    }
+    cluster.wait_until_ready();
+    let deadline = Instant::now() + PURGE_TIMEOUT;
+    // Each key is on three of the four.
+    while (0..4).map(|index| purged(&cluster, index)).sum::<u64>() < 300 * 3 {
+        assert!(Instant::now() < deadline, "{:#}", status(&cluster, 2));
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    assert_absent(&cluster, 0..300);
+    assert!(cluster.nodes.iter().all(|node| !node.log().contains("DOWN FOR LONGER")));
+}
+
+#[test]
+fn a_node_down_for_longer_than_the_grace_period_expires_and_rejoins_empty() {
+    let mut cluster = Cluster::start_with(3, FLAGS);
+    let mut client = cluster.client(0);
+    set_all(&mut client, 0..400);
+    wait_for_gc_watermark(&cluster);
+    let incarnation = status(&cluster, 2)["incarnation"].as_u64().unwrap();
+    cluster.nodes[2].kill();
+    cluster.wait_until_marked_down(&[2]);
+    delete_all(&mut client, 0..300);
+    // The other nodes expire the member and purge without it.
+    wait_purged(&cluster, &[0, 1], 300);
+    let expired_members = |cluster: &Cluster| {
+        let nodes = status(cluster, 0)["nodes"].as_array().unwrap().clone();
+        nodes.iter().filter(|node| node["expired"] == true).count()
+    };
+    assert_eq!(expired_members(&cluster), 1);
+    // Its disk holds all the deleted keys and none of the tombstones.
+    cluster.nodes[2].restart();
+    cluster.nodes[2].wait_for_log("DOWN FOR LONGER THAN tombstone-grace");
+    cluster.wait_until_ready();
+    cluster.nodes[0].wait_for_log("must rejoin empty");
+    let quarantined = std::fs::read_dir(cluster.nodes[2].store_dir().parent().unwrap()).unwrap();
+    let quarantined = quarantined
+        .filter(|entry| entry.as_ref().unwrap().file_name().to_string_lossy().starts_with("store.lapsed-"));
+    assert_eq!(quarantined.count(), 1, "the old store must be moved aside");
+    assert!(status(&cluster, 2)["incarnation"].as_u64().unwrap() > incarnation + 1);
+    // Anti-entropy restores the live keys.
+    let mut restarted = cluster.client(2);
+    eventually("all three replicas have a live key", || {
+        match replicas_in_state(&mut restarted, "d:399", "live") {
+            3 => Ok(()),
+            live => Err(live),
+        }
+    });
+    eventually("the node is no longer an expired member", || match expired_members(&cluster) {
+        0 => Ok(()),
+        expired_members => Err(expired_members),
+    });
+    assert_absent(&cluster, 0..300);
+    eventually("all live keys are counted", || match restarted.run("DBSIZE") {
+        Reply::Integer(100) => Ok(()),
+        other => Err(other),
+    });
+    assert_absent(&cluster, 0..300);
+    // The node takes part in tombstone GC again: all three nodes purge new tombstones.
+    delete_all(&mut restarted, 300..350);
+    wait_purged(&cluster, &[2], 50);
+    wait_purged(&cluster, &[0, 1], 350);
+    assert_absent(&cluster, 0..350);
+}
+
+#[test]
+fn a_cluster_shut_down_for_longer_than_the_grace_period_keeps_its_data() {
+    let mut cluster = Cluster::start_with(3, FLAGS);
+    set_all(&mut cluster.client(0), 0..100);
+    for node in &mut cluster.nodes {
+        node.terminate();
+    }
+    std::thread::sleep(GRACE * 2);
+    cluster.nodes[0].restart();
+    cluster.nodes[1].restart();
+    // The last node starts only slightly later than the others.
+    std::thread::sleep(GRACE / 2);
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    std::thread::sleep(GRACE + GRACE / 2);
+    for index in 0..3 {
+        assert_eq!(cluster.client(index).run("DBSIZE"), Reply::Integer(100));
+        assert!(!cluster.nodes[index].log().contains("DOWN FOR LONGER"));
+    }
+}

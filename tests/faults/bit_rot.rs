@@ -1,0 +1,169 @@
+//! Bit rot on one node's disk: no client reads corrupt data, and the node salvages its store while it runs.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use crate::support::cluster::seeds;
+use crate::support::{Client, Cluster, Reply, eventually};
+use crate::verify::diverged_keys;
+
+const KEYS: usize = 20_000;
+const PIPELINE: usize = 500;
+
+fn key(number: usize) -> String {
+    format!("rot:{number}")
+}
+
+fn value(number: usize) -> String {
+    // Nearly incompressible, so that a block holds few rows.
+    (0..8u64)
+        .map(|part| format!("{:016x}", (number as u64 + part).wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+        .collect()
+}
+
+fn sst_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+}
+
+/// The largest SST file in a data directory.
+fn largest_sst_file(dir: &Path) -> PathBuf {
+    sst_files(dir).max_by_key(|table| table.metadata().unwrap().len()).unwrap()
+}
+
+fn flip_bits(file: &Path, percentages: &[u64]) {
+    let opened = OpenOptions::new().read(true).write(true).open(file).unwrap();
+    let length = opened.metadata().unwrap().len();
+    for percent in percentages {
+        let (at, mut byte) = (length * percent / 100, [0]);
+        opened.read_exact_at(&mut byte, at).unwrap();
+        opened.write_all_at(&[byte[0] ^ 1], at).unwrap();
+    }
+}
+
+fn load(client: &mut Client) {
+    for chunk in (0..KEYS).collect::<Vec<_>>().chunks(PIPELINE) {
+        let lines: Vec<String> = chunk.iter().map(|&n| format!("SET {} {}", key(n), value(n))).collect();
+        assert!(client.pipeline(&lines).iter().all(|reply| *reply == Reply::ok()));
+    }
+}
+
+#[test]
+fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
+    let mut cluster = Cluster::start(3);
+    let keys: Vec<String> = (0..KEYS).map(key).collect();
+    let mut client = cluster.client(0);
+    assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
+    load(&mut client);
+    // A restart flushes the write-ahead log to SST files.
+    cluster.nodes[2].kill();
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+    // Corrupt the file while the node is down. A running node counts its keys, which caches the blocks and
+    // would hide the corruption.
+    cluster.nodes[2].kill();
+    flip_bits(&largest_sst_file(&cluster.nodes[2].store_dir()), &[10, 40, 70]);
+    cluster.nodes[2].restart();
+    cluster.wait_until_ready();
+
+    let started = Instant::now();
+    let mut reader = cluster.client(2);
+    for level in ["QUORUM", "ONE"] {
+        assert_eq!(reader.run(&format!("CONSISTENCY {level}")), Reply::ok());
+        for n in 0..KEYS {
+            assert_eq!(reader.run(&format!("GET {}", key(n))), Reply::bulk(&value(n)), "{level} {n}");
+        }
+    }
+    cluster.nodes[2].wait_for_log("the corrupted files were replaced");
+    eventually("every key is equal on all replicas", || {
+        let marked = reader.run("GYRE REPAIR STATUS").field("marked-slots").cloned().map(Reply::integer);
+        let differing = diverged_keys(&mut reader, &keys).len();
+        if marked == Some(0) && differing == 0 { Ok(()) } else { Err((marked, differing)) }
+    });
+    let elapsed = started.elapsed();
+    assert_eq!(reader.run("CONSISTENCY ALL"), Reply::ok());
+    for n in 0..KEYS {
+        assert_eq!(reader.run(&format!("GET {}", key(n))), Reply::bulk(&value(n)));
+        if n % 50 == 0 {
+            assert_eq!(reader.run(&format!("SET {} {}", key(n), value(n))), Reply::ok());
+        }
+    }
+    assert!(cluster.nodes[2].is_running());
+    // Bypass output capture: these numbers are the result of the run.
+    let _ = writeln!(
+        io::stderr(),
+        "\nthree blocks of a file of {KEYS} keys were corrupted: replicas converged {:.1} s after the first read\n",
+        elapsed.as_secs_f64()
+    );
+}
+
+#[test]
+fn a_single_node_salvages_readable_rows_and_logs_the_data_loss() {
+    let mut cluster = Cluster::start(1);
+    load(&mut cluster.client(0));
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    // A restart flushes the write-ahead log to SST files.
+    node.restart();
+    node.client_when_ready();
+    node.kill();
+    flip_bits(&largest_sst_file(&node.store_dir()), &[10, 40, 70]);
+    node.restart();
+    // The node counts its keys, and so detects the corruption without a client request.
+    node.wait_for_log("ROWS THAT COULD NOT BE READ ARE LOST");
+    let mut client = node.client_when_ready();
+    let mut remaining = 0;
+    for n in 0..KEYS {
+        match client.run(&format!("GET {}", key(n))) {
+            Reply::Null => {}
+            reply => {
+                assert_eq!(reply, Reply::bulk(&value(n)));
+                remaining += 1;
+            }
+        }
+    }
+    assert!((KEYS * 9 / 10..KEYS).contains(&remaining), "{remaining}");
+    load(&mut client);
+    assert_eq!(client.run("DBSIZE"), Reply::Integer(i64::try_from(KEYS).unwrap()));
+}
+
+/// If corruption prevents startup, the node names the file and prints recovery instructions, which work.
+#[test]
+fn a_node_too_corrupted_to_start_prints_recovery_instructions() {
+    let mut cluster = Cluster::start(3);
+    let keys: Vec<String> = (0..1_000).map(key).collect();
+    let mut client = cluster.client(0);
+    assert_eq!(client.run("CONSISTENCY ALL"), Reply::ok());
+    for n in 0..keys.len() {
+        assert_eq!(client.run(&format!("SET {} {}", key(n), value(n))), Reply::ok());
+    }
+    let id = cluster.client(2).run("GYRE STATUS").field("node").cloned().unwrap().text();
+    let node = &mut cluster.nodes[2];
+    for _ in 0..2 {
+        node.kill();
+        // A restart flushes the write-ahead log to SST files.
+        node.restart();
+        node.client_when_ready();
+    }
+    node.kill();
+    for table in sst_files(&node.store_dir()) {
+        flip_bits(&table, &(0..100).collect::<Vec<_>>());
+    }
+    node.restart();
+    assert!(!node.wait_for_exit().success());
+    let log = node.log();
+    assert!(log.contains(".sst") && log.contains("--node-id") && log.contains("move "), "{log}");
+
+    node.lose_disk();
+    let seeds = seeds(&cluster.nodes);
+    cluster.nodes[2].start(&["--seeds", &seeds, "--node-id", &id]);
+    cluster.wait_until_ready();
+    assert_eq!(client.run("GYRE REPAIR ALL"), Reply::ok());
+    eventually("every key is equal on all replicas", || {
+        let differing = diverged_keys(&mut client, &keys).len();
+        if differing == 0 { Ok(()) } else { Err(differing) }
+    });
+}

@@ -1,0 +1,38 @@
+//! A seeded pseudorandom generator for fault schedules and workloads.
+
+use crate::switch::scramble;
+
+/// The same seed produces the same sequence on every platform.
+pub(crate) struct Rng {
+    seed: u64,
+    draws: u64,
+}
+
+impl Rng {
+    pub(crate) fn new(seed: u64) -> Rng {
+        Rng { seed, draws: 0 }
+    }
+
+    /// A number in `0..bound`.
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+        self.draws += 1;
+        scramble(self.seed ^ (self.draws << 32)) % bound
+    }
+
+    /// An index into a slice of `length` items.
+    pub(crate) fn index(&mut self, length: usize) -> usize {
+        self.below(length as u64) as usize
+    }
+
+    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
+        from[self.index(from.len())]
+    }
+
+    /// `items` in random order (Fisher-Yates).
+    pub(crate) fn shuffled<T>(&mut self, mut items: Vec<T>) -> Vec<T> {
+        for last in (1..items.len()).rev() {
+            items.swap(last, self.index(last + 1));
+        }
+        items
+    }
+}

@@ -1,0 +1,162 @@
+//! Checks hinted handoff: once hints are replayed, every replica has each acknowledged row, without read
+//! repair (the part of invariant 6 that holds without anti-entropy).
+//!
+//! The check applies to the newest row of each key, regardless of older rows. A row is exempt if its hint may
+//! have been lost in a way that anti-entropy exists to repair:
+//!
+//! - Its coordinator stopped before it could detect the unresponsive replicas.
+//! - A hint request was lost.
+//! - A hint was rejected for lack of space or expired, or a store failed.
+//! - A machine lost unsynced data.
+
+use std::collections::BTreeSet;
+
+use gyre_cluster::actor::has_own_cell;
+use gyre_cluster::ring::Ring;
+use gyre_storage::{KeyRef, PREFIX_END, Version, is_same_process};
+
+use super::{Checkers, Verdict, ensure};
+use crate::history::{History, Key, OperationStatus};
+use crate::node::{Node, Process, node_id};
+use crate::plan::RunPlan;
+use crate::queue::{Micros, SECOND};
+
+/// For this long after a row is created, its coordinator may still have to create hints for it.
+const HINT_CREATION_TIME_MAX: Micros = 10 * SECOND;
+
+/// A hint in an uncommitted batch or in a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PendingHint {
+    pub(crate) key: usize,
+    pub(crate) version: Version,
+    pub(crate) target: u64,
+}
+
+/// Tracks the lost hints that exempt a row from the check.
+#[derive(Default)]
+pub(crate) struct HandoffChecker {
+    /// Hints that were requested but are not yet stored.
+    requested: BTreeSet<PendingHint>,
+    /// Rows for which a hint was not stored.
+    exempt_rows: BTreeSet<(usize, Version)>,
+    /// The node and time of each process stop.
+    stops: Vec<(usize, Micros)>,
+    /// When a machine last lost rows, or hints last expired.
+    lost_at: Option<Micros>,
+    /// Whether a failing disk kept a node from deleting its fallback rows after their hint was removed.
+    has_orphaned_rows: bool,
+}
+
+impl HandoffChecker {
+    /// Records that a node has requested a hint from another node.
+    pub(crate) fn hint_requested(&mut self, hint: PendingHint) {
+        self.requested.insert(hint);
+    }
+
+    /// Records that a hint was stored.
+    pub(crate) fn hint_stored(&mut self, hint: PendingHint) {
+        self.requested.remove(&hint);
+    }
+
+    /// Records that a hint will not be stored.
+    pub(crate) fn exempt(&mut self, key: usize, version: Version) {
+        self.exempt_rows.insert((key, version));
+    }
+
+    pub(crate) fn stopped(&mut self, node: usize, now: Micros) {
+        self.stops.push((node, now));
+    }
+
+    /// Records that a machine lost unsynced data or that hints expired. Earlier writes may be missing.
+    pub(crate) fn hints_lost(&mut self, now: Micros) {
+        self.lost_at = Some(now);
+    }
+
+    /// Records that a store failed while it was deleting hints and their rows.
+    pub(crate) fn hint_deletion_failed(&mut self) {
+        self.has_orphaned_rows = true;
+    }
+
+    /// Whether a hint for the row was requested but never stored.
+    fn is_unhinted(&self, key: usize, version: Version) -> bool {
+        let first = PendingHint { key, version, target: 0 };
+        let is_pending =
+            self.requested.range(first..).next().is_some_and(|p| (p.key, p.version) == (key, version));
+        is_pending || self.exempt_rows.contains(&(key, version))
+    }
+
+    /// Whether a replica is allowed to lack the row.
+    fn is_exempt(&self, key: usize, version: Version, started_at: Micros) -> bool {
+        let is_stopped = |&(node, at): &(usize, Micros)| {
+            node_id(node).0 == version.node && (started_at..started_at + HINT_CREATION_TIME_MAX).contains(&at)
+        };
+        self.is_unhinted(key, version)
+            || self.stops.iter().any(is_stopped)
+            || self.lost_at.is_some_and(|at| at >= started_at)
+    }
+
+    /// Checks that every fallback has deleted its rows together with their hints, except for cells that its
+    /// own actor continues to update. Skipped once a process has stopped, a hint has expired or a disk has
+    /// rejected a write: tombstone GC finds the orphaned rows then.
+    pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
+        if !self.stops.is_empty() || self.lost_at.is_some() || self.has_orphaned_rows {
+            return Ok(());
+        }
+        for node in nodes {
+            let Some(Process { store, actor, .. }) = &node.process else { continue };
+            let node = node_id(node.index);
+            let page = store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, false);
+            for (db, name, record) in page.map_err(|error| error.to_string())?.entries {
+                let is_unhinted =
+                    Key::index_of(&name).is_some_and(|key| self.is_unhinted(key, record.newest_version()));
+                ensure!(
+                    ring.is_replica(node, KeyRef::new(db, &name).slot())
+                        || has_own_cell(&record, |other| is_same_process(actor.current(), other))
+                        || is_unhinted,
+                    "{} still stores {record:?} of {} as a fallback, although its hints were delivered",
+                    node,
+                    String::from_utf8_lossy(&name)
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Checkers {
+    /// Checks that every replica has the newest row of each key that hints must have delivered. Returns the
+    /// number of keys checked.
+    pub(crate) fn check_hinted_handoff(
+        &self,
+        plan: &RunPlan,
+        nodes: &[Node],
+        history: &History,
+        handoff: &HandoffChecker,
+    ) -> Result<usize, String> {
+        let mut checked = 0;
+        for (index, key) in plan.keys.iter().enumerate() {
+            let replicas = &self.key(index).replicas;
+            let versions: Vec<Version> =
+                replicas.iter().map(|&node| nodes[node].stored_record(key.key_ref()).base()).collect();
+            let newest = versions.iter().copied().max().unwrap_or_default();
+            let writer = history.writer(index, newest).filter(|writer| writer.end == OperationStatus::Done);
+            let Some(started_at) = writer.and_then(|writer| writer.started_at) else { continue };
+            if handoff.is_exempt(index, newest, started_at) {
+                continue;
+            }
+            checked += 1;
+            check_all(index, &versions, newest, replicas)?;
+        }
+        Ok(checked)
+    }
+}
+
+fn check_all(key: usize, versions: &[Version], newest: Version, replicas: &[usize]) -> Verdict {
+    for (version, node) in versions.iter().zip(replicas) {
+        ensure!(
+            *version == newest,
+            "hinted handoff has not delivered {newest:?} of key {key} to node {node}, which has {version:?}"
+        );
+    }
+    Ok(())
+}

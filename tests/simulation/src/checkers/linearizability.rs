@@ -1,0 +1,281 @@
+//! Linearizability checker for strings at QUORUM: each operation must appear to take effect atomically
+//! between its invocation and its completion.
+//!
+//! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), in the form given
+//! by Lowe, "Testing for Linearizability" (2017). It walks the history in time order and tracks every
+//! possible state of the key, together with the pending operations that have taken effect in that state. An
+//! operation must have taken effect only when it completes.
+//!
+//! Because blind writes and reads take no lock, two relaxations apply (`docs/consistency.md`):
+//!
+//! - A blind write may take effect more than once while it is pending.
+//! - A read may return a write that is not yet acknowledged. That write need never take effect.
+
+use std::collections::{BTreeMap, HashSet};
+
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::rmw::RmwReply;
+use gyre_storage::{UnixMillis, ValueView};
+
+use super::journal::{marker, marker_tags};
+use crate::history::{Action, Operation, OperationStatus};
+use crate::queue::Micros;
+
+/// The search is abandoned if one operation requires more states than this.
+const STATES_MAX: usize = 30_000;
+/// The number of preceding calls that are printed with a violation.
+const PRINTED_CALLS_MAX: usize = 12;
+
+/// The operation tags in a value, or `None` if the key is absent.
+type Value = Option<Vec<u64>>;
+
+/// The call history of one key.
+#[derive(Default)]
+pub(crate) struct LinearizabilityChecker {
+    calls: BTreeMap<u64, Call>,
+    /// Set once a replica has lost rows.
+    is_closed: bool,
+}
+
+#[derive(Debug)]
+struct Call {
+    action: Action,
+    started_at: Micros,
+    /// `None` if the outcome is unknown.
+    end: Option<(Micros, CallResult)>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum CallResult {
+    Done,
+    Value(Value),
+    /// The new length for an APPEND, or the number of deleted keys for a conditional delete.
+    Number(i64),
+    IsSet(bool),
+}
+
+/// A possible state of the key, and the pending operations that have taken effect in it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct State {
+    value: Value,
+    done: Vec<u64>,
+}
+
+impl LinearizabilityChecker {
+    pub(crate) fn begin(&mut self, operation: &Operation) {
+        if let (false, Some(started_at)) = (self.is_closed, operation.started_at) {
+            self.calls.insert(operation.tag.0, Call { action: operation.action, started_at, end: None });
+        }
+    }
+
+    /// Records the end of an operation. Optional for operations that got no reply.
+    pub(crate) fn end(&mut self, operation: &Operation, outcome: &Outcome) {
+        if matches!(operation.end, OperationStatus::Unavailable | OperationStatus::Overloaded) {
+            // Nothing was sent.
+            self.calls.remove(&operation.tag.0);
+        }
+        let call = self.calls.get_mut(&operation.tag.0).filter(|_| !self.is_closed);
+        let (Some(call), Some(at)) = (call, operation.ended_at) else {
+            return;
+        };
+        let result = match (operation.action, outcome) {
+            (_, Outcome::Record(record)) => CallResult::Value(match record.view(UnixMillis(0)) {
+                Some(ValueView::Bytes(value)) => Some(marker_tags(value)),
+                _ => None,
+            }),
+            (Action::GetDelete, Outcome::Modified(RmwReply::Bytes(value))) => {
+                CallResult::Value(Some(marker_tags(value)))
+            }
+            (Action::GetDelete, Outcome::Modified(RmwReply::Nil)) => CallResult::Value(None),
+            (Action::Append | Action::Release { .. }, Outcome::Modified(RmwReply::Integer(number))) => {
+                CallResult::Number(*number)
+            }
+            (Action::Acquire, Outcome::Modified(reply)) => CallResult::IsSet(*reply == RmwReply::Done),
+            (_, Outcome::Written(_)) => CallResult::Done,
+            _ => return,
+        };
+        call.end = Some((at, result));
+    }
+
+    /// Ends the history. The part before the loss is still checked; open operations keep an unknown outcome.
+    pub(crate) fn rows_lost(&mut self) {
+        self.is_closed = true;
+    }
+
+    /// Checks the whole history. Returns the number of operations checked, which is lower than the total if
+    /// the search was abandoned.
+    pub(crate) fn check(&self) -> Result<usize, String> {
+        let calls = self.calls.iter().filter(|(_, call)| !self.is_read_of_unfinished(call));
+        let mut events: Vec<(Micros, bool, u64)> = Vec::new();
+        for (&tag, call) in calls {
+            if call.end.is_some() || !matches!(call.action, Action::Get) {
+                events.push((call.started_at, false, tag));
+            }
+            events.extend(call.end.as_ref().map(|(at, _)| (*at, true, tag)));
+        }
+        events.sort_unstable();
+        let (mut states, mut open) = (HashSet::from([State { value: None, done: Vec::new() }]), Vec::new());
+        let mut checked = 0;
+        for (_, is_end, tag) in events {
+            if !is_end {
+                open.push(tag);
+                continue;
+            }
+            let Some(after) = self.after(&states, &open, tag) else { return Ok(checked) };
+            open.retain(|&other| other != tag);
+            checked += 1;
+            if after.is_empty() {
+                let call = &self.calls[&tag];
+                let before = self
+                    .calls
+                    .range(..tag)
+                    .rev()
+                    .take(PRINTED_CALLS_MAX)
+                    .map(|(tag, call)| format!("  #{tag} {call:?}"));
+                return Err(format!(
+                    "#{tag} is not linearizable: {call:?}\npossible values of the key: {:?}; preceding calls:\n{}",
+                    states.iter().take(5).map(|state| &state.value).collect::<Vec<_>>(),
+                    before.collect::<Vec<String>>().join("\n")
+                ));
+            }
+            states = after;
+        }
+        Ok(checked)
+    }
+
+    /// The states in which `tag` has taken effect, over all orderings of the `open` operations. Returns
+    /// `None` if there are too many.
+    fn after(&self, states: &HashSet<State>, open: &[u64], tag: u64) -> Option<HashSet<State>> {
+        let (mut after, mut seen) = (HashSet::new(), states.clone());
+        let mut stack: Vec<State> = states.iter().cloned().collect();
+        while let Some(state) = stack.pop() {
+            if let Ok(at) = state.done.binary_search(&tag) {
+                let mut done = state.done.clone();
+                done.remove(at);
+                after.insert(State { value: state.value.clone(), done });
+                if !matches!(self.calls[&tag].action, Action::Set { .. } | Action::Delete) {
+                    continue;
+                }
+            }
+            for &next in open {
+                let call = &self.calls[&next];
+                let position = state.done.binary_search(&next);
+                let is_blind = matches!(call.action, Action::Set { .. } | Action::Delete);
+                let Some(value) = call.apply(next, &state.value).filter(|_| position.is_err() || is_blind)
+                else {
+                    continue;
+                };
+                let mut done = state.done.clone();
+                if let Err(at) = position {
+                    done.insert(at, next);
+                }
+                let state = State { value, done };
+                if seen.insert(state.clone()) {
+                    stack.push(state);
+                }
+            }
+            if seen.len() > STATES_MAX {
+                return None;
+            }
+        }
+        Some(after)
+    }
+
+    fn is_read_of_unfinished(&self, read: &Call) -> bool {
+        let Some((_, CallResult::Value(Some(returned)))) =
+            read.end.as_ref().filter(|_| read.action == Action::Get)
+        else {
+            return false;
+        };
+        let writer = returned.last().and_then(|tag| self.calls.get(tag));
+        writer.is_some_and(|writer| writer.end.as_ref().is_none_or(|(at, _)| *at >= read.started_at))
+    }
+}
+
+impl Call {
+    /// Applies this call, operation `tag`, to `value` and returns the new value. Returns `None` if the reply
+    /// would differ from the recorded one.
+    fn apply(&self, tag: u64, value: &Value) -> Option<Value> {
+        let appended = || Some([value.clone().unwrap_or_default(), vec![tag]].concat());
+        let (after, result) = match self.action {
+            Action::Get => (value.clone(), CallResult::Value(value.clone())),
+            Action::GetDelete => (None, CallResult::Value(value.clone())),
+            Action::Set { .. } => (Some(vec![tag]), CallResult::Done),
+            Action::Delete => (None, CallResult::Done),
+            Action::Acquire if value.is_some() => (value.clone(), CallResult::IsSet(false)),
+            Action::Acquire => (Some(vec![tag]), CallResult::IsSet(true)),
+            Action::Release { holder } if *value == Some(vec![holder.0]) => (None, CallResult::Number(1)),
+            Action::Release { .. } => (value.clone(), CallResult::Number(0)),
+            _ => {
+                let after = appended();
+                let length = after.iter().flatten().map(|&tag| marker(tag).len()).sum::<usize>();
+                (after, CallResult::Number(length as i64))
+            }
+        };
+        self.end.as_ref().is_none_or(|(_, recorded)| *recorded == result).then_some(after)
+    }
+}
+
+impl super::Checkers {
+    /// Checks invariant 14 on all keys. Returns the number of operations checked.
+    pub(crate) fn check_linearizability(&self) -> Result<usize, (usize, String)> {
+        let check_key = |(index, key): (usize, &super::KeyChecker)| {
+            key.linearizability.check().map_err(|message| (index, message))
+        };
+        self.keys.iter().enumerate().map(check_key).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type End = Option<(Micros, CallResult)>;
+
+    fn history(calls: &[(Action, Micros, End)]) -> Result<usize, String> {
+        let calls = calls.iter().zip(1..).map(|((action, started_at, end), tag)| {
+            (tag, Call { action: *action, started_at: *started_at, end: end.clone() })
+        });
+        LinearizabilityChecker { calls: calls.collect(), is_closed: false }.check()
+    }
+
+    const SET: Action = Action::Set { ttl_ms: None };
+
+    #[test]
+    fn only_linearizable_histories_pass() {
+        let (is_set, value) = (CallResult::IsSet, |tags: &[u64]| CallResult::Value(Some(tags.to_vec())));
+        let lock = |first, second| {
+            history(&[
+                (Action::Acquire, 0, Some((10, is_set(first)))),
+                (Action::Acquire, 5, Some((15, is_set(second)))),
+            ])
+        };
+        assert_eq!((lock(true, false), lock(false, true)), (Ok(2), Ok(2)));
+        assert!(lock(true, true).is_err() && lock(false, false).is_err());
+        // A lost update: the second APPEND does not observe the first.
+        let appends = |length| {
+            history(&[
+                (SET, 0, Some((1, CallResult::Done))),
+                (Action::Append, 2, Some((9, CallResult::Number(6)))),
+                (Action::Append, 3, Some((9, CallResult::Number(length)))),
+            ])
+        };
+        assert_eq!(appends(9), Ok(3));
+        assert!(appends(6).is_err());
+        // A lost write is a violation, unless its outcome was unknown.
+        let lost =
+            |end| history(&[(SET, 0, end), (Action::GetDelete, 5, Some((6, CallResult::Value(None))))]);
+        assert!(lost(Some((1, CallResult::Done))).is_err());
+        assert_eq!(lost(None), Ok(1));
+        // A write is read and then disappears, which is allowed only while it is pending.
+        let seen = |end| {
+            history(&[
+                (SET, 0, Some((end, CallResult::Done))),
+                (Action::Get, 2, Some((3, value(&[1])))),
+                (Action::GetDelete, 5, Some((6, CallResult::Value(None)))),
+            ])
+        };
+        assert_eq!(seen(9), Ok(2));
+        assert!(seen(1).is_err());
+    }
+}

@@ -1,0 +1,165 @@
+//! Quorum overlap: tracks what at least h replicas of a key are known to hold, and derives what a read must
+//! observe.
+//!
+//! A write or read that succeeds at some consistency level proves that as many replicas as the level requires
+//! hold its row or a newer one (read repair completes before the reply). A read of `needed` out of n replicas
+//! intersects any set of n - needed + 1 replicas. This one rule covers every mix of levels: QUORUM with
+//! QUORUM, ALL with ONE, and ONE with ALL. ONE with ONE guarantees nothing.
+
+use gyre_storage::{Record, UnixMillis, ValueView, Version, parse_integer};
+
+/// A lower bound on the state that an operation must observe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LowerBound {
+    /// The version of the register.
+    pub(crate) version: Version,
+    /// The value of an increment-only counter.
+    pub(crate) count: i64,
+}
+
+impl LowerBound {
+    fn raise(&mut self, other: LowerBound) {
+        self.version = self.version.max(other.version);
+        self.count = self.count.max(other.count);
+    }
+
+    fn cap(&mut self, other: LowerBound) {
+        self.version = self.version.min(other.version);
+        self.count = self.count.min(other.count);
+    }
+
+    /// The version and counter value of `record`.
+    pub(crate) fn of(record: &Record) -> LowerBound {
+        LowerBound { version: record.base(), count: count(record).unwrap_or(0) }
+    }
+}
+
+/// The value of a counter without an expiry, or `None` if the record is not a number.
+pub(crate) fn count(record: &Record) -> Option<i64> {
+    match record.view(UnixMillis(0)) {
+        None => Some(0),
+        Some(ValueView::Integer(number)) => Some(number),
+        Some(ValueView::Bytes(bytes)) => parse_integer(bytes),
+        Some(ValueView::Elements(_)) => None,
+    }
+}
+
+/// Lower bounds, by the number of replicas that hold them.
+#[derive(Clone, Debug)]
+pub(crate) struct QuorumBounds {
+    /// Index `h - 1` is the state that at least h replicas hold.
+    by_holders: Vec<LowerBound>,
+    /// Index `h - 1` is the sum of the acknowledged increments that at least h replicas hold.
+    added: Vec<i64>,
+}
+
+impl QuorumBounds {
+    /// Creates empty bounds for `replicas` replicas.
+    pub(crate) fn new(replicas: usize) -> QuorumBounds {
+        QuorumBounds { by_holders: vec![LowerBound::default(); replicas], added: vec![0; replicas] }
+    }
+
+    pub(crate) fn replicas(&self) -> usize {
+        self.by_holders.len()
+    }
+
+    /// Records that `holders` replicas hold `lower_bound`.
+    pub(crate) fn raise(&mut self, holders: usize, lower_bound: LowerBound) {
+        self.by_holders.iter_mut().take(holders).for_each(|bounds| bounds.raise(lower_bound));
+    }
+
+    /// Records that `holders` replicas hold one more increment.
+    pub(crate) fn add(&mut self, holders: usize, delta: i64) {
+        self.added.iter_mut().take(holders).for_each(|added| *added += delta);
+    }
+
+    /// The lower bound for a read of `needed` replicas.
+    pub(crate) fn visible_to_read(&self, needed: usize) -> LowerBound {
+        let Some(at) = self.replicas().checked_sub(needed) else { return LowerBound::default() };
+        let mut lower_bound = self.by_holders.get(at).copied().unwrap_or_default();
+        lower_bound.count = lower_bound.count.max(self.added.get(at).copied().unwrap_or(0));
+        lower_bound
+    }
+
+    /// Lowers the bounds to `records`, the state of the replicas after data loss.
+    pub(crate) fn cap(&mut self, records: &[Record]) {
+        let replicas = self.replicas();
+        for holders in 1..=replicas {
+            let min = min_merged_state(records, replicas - holders + 1);
+            self.by_holders[holders - 1].cap(min);
+            self.added[holders - 1] = self.added[holders - 1].min(min.count);
+        }
+    }
+}
+
+/// The minimum merged state over all subsets of `subset_size` replicas.
+fn min_merged_state(records: &[Record], subset_size: usize) -> LowerBound {
+    let mut min: Option<LowerBound> = None;
+    for subset in 0u32..1 << records.len() {
+        if subset.count_ones() as usize != subset_size {
+            continue;
+        }
+        let chosen = records.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
+        let merged = LowerBound::of(&chosen.fold(Record::ABSENT, |all, (_, record)| all.merge(record)));
+        match &mut min {
+            Some(min) => min.cap(merged),
+            None => min = Some(merged),
+        }
+    }
+    min.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use gyre_storage::Hlc;
+
+    use super::*;
+
+    fn version(hlc: u64) -> Version {
+        Version { hlc: Hlc(hlc), node: 1 }
+    }
+
+    fn lower_bound(hlc: u64) -> LowerBound {
+        LowerBound { version: version(hlc), count: 0 }
+    }
+
+    #[test]
+    fn a_read_must_see_a_write_only_if_their_quorums_overlap() {
+        for (written, read, is_visible) in [
+            (1, 1, false),
+            (1, 2, false),
+            (1, 3, true),
+            (2, 1, false),
+            (2, 2, true),
+            (2, 3, true),
+            (3, 1, true),
+            (3, 2, true),
+        ] {
+            let mut bounds = QuorumBounds::new(3);
+            bounds.raise(written, lower_bound(7));
+            assert_eq!(
+                bounds.visible_to_read(read).version == version(7),
+                is_visible,
+                "written at {written}, read at {read}"
+            );
+        }
+    }
+
+    #[test]
+    fn increments_are_summed_by_replica_count() {
+        let mut bounds = QuorumBounds::new(3);
+        bounds.add(2, 5);
+        bounds.add(1, 3);
+        assert_eq!([1, 2, 3].map(|needed| bounds.visible_to_read(needed).count), [0, 5, 8]);
+    }
+
+    #[test]
+    fn data_loss_on_a_replica_lowers_the_bounds() {
+        let at = |hlc| Record::from_register(version(hlc), None, Some(b"x"));
+        let mut bounds = QuorumBounds::new(3);
+        bounds.raise(2, lower_bound(9));
+        bounds.raise(3, lower_bound(4));
+        bounds.cap(&[at(9), at(4), at(5)]);
+        assert_eq!([1, 2, 3].map(|needed| bounds.visible_to_read(needed).version.hlc.0), [4, 5, 9]);
+    }
+}

@@ -1,0 +1,109 @@
+//! Checks of read-modify-writes. None is ever executed twice. They are serial under STRICT until a replica loses rows,
+//! and under SLOPPY until the first fault.
+
+use std::collections::BTreeMap;
+
+use gyre_cluster::coordinator::Tag;
+use gyre_storage::{Record, UnixMillis, ValueView};
+
+use super::journal::marker_tags;
+use super::{Verdict, ensure};
+use crate::history::{Operation, OperationStatus};
+use crate::queue::Micros;
+
+/// The checker state of a key to which clients append their operation tags.
+#[derive(Default)]
+pub(crate) struct LogChecker {
+    /// The acknowledgment time of each APPEND, by tag.
+    appended: BTreeMap<u64, Micros>,
+    /// The number of APPENDs requested.
+    pub(crate) requested: usize,
+}
+
+impl LogChecker {
+    /// Checks that no tag occurs twice in `value`, the result of a read.
+    pub(crate) fn read(&self, value: &[u8], operation: &Operation) -> Verdict {
+        let mut tags = marker_tags(value);
+        let count = tags.len();
+        tags.sort_unstable();
+        tags.dedup();
+        ensure!(
+            tags.len() == count,
+            "a marker was appended twice: {}\n{operation}",
+            String::from_utf8_lossy(value)
+        );
+        Ok(())
+    }
+
+    /// Records an APPEND that was acknowledged while RMWs are serial.
+    pub(crate) fn appended(&mut self, operation: &Operation) {
+        self.appended.insert(operation.tag.0, operation.ended_at.unwrap_or_default());
+    }
+
+    /// While RMWs are serial, a read whose quorum overlaps the write quorums must return every APPEND
+    /// acknowledged before it started.
+    pub(crate) fn check_complete(&self, record: &Record, operation: &Operation) -> Verdict {
+        let levels = operation.levels;
+        if levels.read == gyre_cluster::level::Consistency::One {
+            return Ok(());
+        }
+        let present = match record.view(UnixMillis(0)) {
+            Some(ValueView::Bytes(value)) => marker_tags(value),
+            _ => Vec::new(),
+        };
+        let started_at = operation.started_at.unwrap_or_default();
+        for (tag, _) in self.appended.iter().filter(|(_, ended_at)| **ended_at < started_at) {
+            ensure!(present.contains(tag), "the acknowledged APPEND #{tag} is missing\n{operation}");
+        }
+        Ok(())
+    }
+}
+
+/// A counter whose increments are serial, so that each reserves a range of numbers of its own.
+#[derive(Default)]
+pub(crate) struct SequenceChecker {
+    /// For each reply, the value before the increment and the operation.
+    ranges: BTreeMap<i64, (i64, Tag)>,
+}
+
+impl SequenceChecker {
+    /// An increment by a positive `delta` was acknowledged with `reply`. No other one may have returned the same number,
+    /// or more generally a range that overlaps with `reply - delta + 1..=reply`.
+    pub(crate) fn incremented(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
+        let before = reply - delta;
+        if let Some((other_reply, (other_before, other))) = self.ranges.range(before + 1..).next() {
+            ensure!(
+                *other_before >= reply,
+                "an increment went from {before} to {reply}, and #{} from {other_before} to {other_reply}\n{operation}",
+                other.0
+            );
+        }
+        self.ranges.insert(reply, (before, operation.tag));
+        Ok(())
+    }
+}
+
+/// The checker state of a lock: a key that is set only if absent, and deleted by the client that set it.
+#[derive(Default)]
+pub(crate) struct LockChecker {
+    holder: Option<Tag>,
+}
+
+impl LockChecker {
+    /// Checks a SET NX that was acknowledged while RMWs are serial: no other client may hold the lock.
+    pub(crate) fn acquired(&mut self, operation: &Operation) -> Verdict {
+        debug_assert_eq!(operation.end, OperationStatus::Done, "only a successful SET NX acquires the lock");
+        if let Some(holder) = self.holder {
+            return Err(format!("the lock was granted while #{} held it\n{operation}", holder.0));
+        }
+        self.holder = Some(operation.tag);
+        Ok(())
+    }
+
+    /// Records that the holder is about to release the lock.
+    pub(crate) fn release(&mut self, holder: Tag) {
+        if self.holder == Some(holder) {
+            self.holder = None;
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Checks client-side caching (`CLIENT TRACKING`): under any fault, no cache entry stays stale for longer
+//! than the bound, except while the client's own node is paused.
+
+use std::collections::BTreeMap;
+
+use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::tracking::{Invalidation, TrackingClientId};
+use gyre_storage::Version;
+
+use crate::history::{Action, Key, KeyKind, Operation};
+use crate::queue::Micros;
+use crate::world::World;
+
+/// All clients of a node are modeled as one reader.
+const READER: TrackingClientId = TrackingClientId(1);
+
+/// The client-side cache entries, by node and key.
+pub(crate) type CacheEntries = BTreeMap<(usize, usize), CacheEntry>;
+
+/// The cache entry that the clients of one node hold for a key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CacheEntry {
+    version: Version,
+    /// The time since which any read at STRICT QUORUM would have returned a newer version.
+    stale_since: Option<Micros>,
+}
+
+/// Whether the client caches the result of `operation`.
+fn is_cached(operation: &Operation, kind: KeyKind) -> bool {
+    let is_strict = operation.levels.quorums == Quorums::Strict && operation.levels.read != Consistency::One;
+    operation.action == Action::Get && is_strict && matches!(kind, KeyKind::Register | KeyKind::String)
+}
+
+impl World {
+    /// Starts tracking a read whose result the client will cache.
+    pub(crate) fn begin_cached_read(&mut self, operation: &Operation) {
+        let key = &self.plan.keys[operation.key];
+        if self.plan.has_client_caching
+            && is_cached(operation, key.kind)
+            && let Some(process) = &mut self.nodes[operation.node].process
+        {
+            let evicted = process.tracked_keys.begin_read(key.key_ref(), READER, usize::MAX);
+            assert_eq!(evicted, None);
+        }
+    }
+
+    /// Handles the end of any operation, which may create a cache entry or make other entries stale.
+    pub(crate) fn update_cache_entries(
+        &mut self,
+        operation: &Operation,
+        outcome: &Outcome,
+    ) -> Result<(), String> {
+        let (node, key) = (operation.node, operation.key);
+        if !self.plan.has_client_caching {
+            return Ok(());
+        }
+        self.check_staleness(key)?;
+        let wall = self.nodes[node].now(self.env.queue.now()).wall;
+        let Key { kind, .. } = self.plan.keys[key];
+        if is_cached(operation, kind)
+            && let Some(process) = &mut self.nodes[node].process
+        {
+            let record = if let Outcome::Record(record) = outcome { Some(record) } else { None };
+            let hash = self.plan.keys[key].key_ref().hash64();
+            let is_fresh = process.tracked_keys.finish_read(hash, READER, record, wall);
+            // The client drops its old entry, whether or not the read returned a new value.
+            self.cache_entries.remove(&(node, key));
+            if let Some(record) = record.filter(|_| is_fresh) {
+                self.cache_entries
+                    .insert((node, key), CacheEntry { version: record.base(), stale_since: None });
+                self.report.cache_entries += 1;
+            }
+        }
+        self.check_staleness(key)
+    }
+
+    /// Delivers pending invalidations to the clients.
+    pub(crate) fn deliver_invalidations(&mut self) -> Result<(), String> {
+        for (node, Invalidation { key, .. }) in std::mem::take(&mut self.env.invalidations) {
+            let keys: Vec<usize> = match key {
+                Some(name) => Key::index_of(&name).into_iter().collect(),
+                None => (0..self.plan.keys.len()).collect(),
+            };
+            for key in keys {
+                self.check_staleness(key)?;
+                self.report.invalidations += u64::from(self.cache_entries.remove(&(node, key)).is_some());
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the staleness of all cache entries for `key`.
+    fn check_staleness(&mut self, key: usize) -> Result<(), String> {
+        let now = self.env.queue.now();
+        let bound = self.env.settings.staleness.as_micros() as Micros;
+        let newest = self.checkers.strict_read_lower_bound(key);
+        for node in 0..self.plan.nodes {
+            let Some(entry) = self.cache_entries.get_mut(&(node, key)) else { continue };
+            if entry.version >= newest || self.nodes[node].is_paused {
+                entry.stale_since = None;
+                continue;
+            }
+            let stale_since = entry.stale_since.get_or_insert(now);
+            *stale_since = self.resumed_at[node].max(*stale_since);
+            if now - *stale_since > bound {
+                self.last_checked_key = key;
+                return Err(format!(
+                    "a client of node {node} has cached the stale {:?} of key {key} for {} ms, while quorum reads return {newest:?}",
+                    entry.version,
+                    (now - *stale_since) / 1_000,
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! The environment that all simulated nodes share: time, randomness, the network, and the checkers that
+//! observe nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gyre_cluster::control::ControlSettings;
+use gyre_cluster::coordinator::Tag;
+use gyre_cluster::node::NodeId;
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::topology::{Plan as RingPlan, Rings, Topology};
+use gyre_cluster::tracking::Invalidation;
+use gyre_storage::{Hlc, Slot};
+
+use crate::checkers::handoff::HandoffChecker;
+use crate::checkers::journal::Journal;
+use crate::checkers::receipts::ReceiptChecker;
+use crate::event::Event;
+use crate::history::Key;
+use crate::mutation::Mutation;
+use crate::network::Network;
+use crate::node::node_id;
+use crate::plan::RunPlan;
+use crate::queue::{MS, Micros, Queue};
+use crate::random::Random;
+
+/// The hint window is the grace period divided by this, as with the defaults.
+const GRACE_TO_HINT_WINDOW_RATIO: Micros = 24;
+
+/// The shared environment of all nodes.
+pub(crate) struct Env {
+    pub(crate) queue: Queue<Event>,
+    pub(crate) random: Random,
+    pub(crate) network: Network,
+    /// Every row ever created.
+    pub(crate) journal: Journal,
+    pub(crate) handoff: HandoffChecker,
+    pub(crate) receipts: ReceiptChecker,
+    pub(crate) mutation: Option<Mutation>,
+    /// See [`SimulationOptions::trace`](crate::SimulationOptions::trace).
+    pub(crate) trace: Option<(f64, f64)>,
+    /// Keys on which a write has merged siblings since the world last checked.
+    pub(crate) merged_siblings: Vec<usize>,
+    /// Whether clients use client-side caching.
+    pub(crate) are_keys_tracked: bool,
+    /// The pending invalidations, by node.
+    pub(crate) invalidations: Vec<(usize, Invalidation)>,
+    /// Operations that have ended and whose clients are not yet notified.
+    pub(crate) finished: Vec<(Tag, Outcome)>,
+    /// The incarnation of each node's process, as sent in its handshake.
+    pub(crate) incarnations: Vec<u64>,
+    pub(crate) node_indices: BTreeMap<NodeId, usize>,
+    /// The initial topology document, and its rings.
+    pub(crate) topology: Arc<Topology>,
+    pub(crate) rings: Rings,
+    /// How often a node marked a peer as down.
+    pub(crate) suspicions: u64,
+    /// How often a worker marked a peer as unresponsive because its link had stalled.
+    pub(crate) link_stalls: u64,
+    /// How often a disk was found full.
+    pub(crate) disks_filled: u64,
+    /// Whether at most a minority of wall clocks is ever wrong by more than the allowed drift.
+    pub(crate) are_most_clocks_correct: bool,
+    /// How often a node used a time far from the true time, although most clocks were correct.
+    pub(crate) undetected_clock_errors: u64,
+    /// Batches committed.
+    pub(crate) commits: u64,
+    /// Records sent by hinted handoff.
+    pub(crate) replayed: u64,
+    /// The tombstone grace period. `None` disables tombstone GC.
+    pub(crate) grace: Option<Micros>,
+    /// The slots that have keys.
+    pub(crate) slots: Vec<Slot>,
+    /// For each slot, the highest GC watermark up to which some replica hides dead rows.
+    gc_watermark: BTreeMap<Slot, Hlc>,
+    pub(crate) purged: u64,
+    /// The settings of all nodes.
+    pub(crate) settings: ControlSettings,
+    /// Rows swept.
+    pub(crate) swept: u64,
+    /// The anti-entropy interval, or `None` while anti-entropy is disabled.
+    pub(crate) repair_interval: Option<Micros>,
+    /// Completed anti-entropy sessions.
+    pub(crate) repair_sessions: u64,
+    /// Rows that anti-entropy sessions sent.
+    pub(crate) rows_repaired: u64,
+    /// Whether idle workers check their links, as they do in the server.
+    pub(crate) has_idle_ticks: bool,
+    /// The number of commits per thousand that are slow.
+    slow_commits_per_mille: u64,
+    /// The ring plan decided for each epoch.
+    plans: BTreeMap<u64, RingPlan>,
+    /// Whether two nodes use different plans for the same epoch.
+    pub(crate) has_conflicting_plans: bool,
+}
+
+impl Env {
+    pub(crate) fn new(plan: &RunPlan, topology: Arc<Topology>) -> Env {
+        Env {
+            queue: Queue::new(),
+            random: Random::new(plan.seed),
+            network: Network::new(plan.nodes, plan.network_conditions.clone()),
+            journal: Journal::new(plan),
+            handoff: HandoffChecker::default(),
+            receipts: ReceiptChecker::default(),
+            mutation: plan.mutation,
+            trace: plan.trace,
+            merged_siblings: Vec::new(),
+            are_keys_tracked: plan.has_client_caching,
+            invalidations: Vec::new(),
+            finished: Vec::new(),
+            incarnations: vec![0; plan.nodes],
+            node_indices: (0..plan.nodes).map(|index| (node_id(index), index)).collect(),
+            rings: topology.plan.rings(),
+            topology,
+            suspicions: 0,
+            link_stalls: 0,
+            disks_filled: 0,
+            are_most_clocks_correct: plan.are_most_clocks_correct(),
+            undetected_clock_errors: 0,
+            commits: 0,
+            replayed: 0,
+            grace: plan.grace,
+            slots: slots_of(&plan.keys),
+            gc_watermark: BTreeMap::new(),
+            purged: 0,
+            settings: settings(plan),
+            swept: 0,
+            repair_interval: plan.repair_interval,
+            repair_sessions: 0,
+            rows_repaired: 0,
+            has_idle_ticks: plan.has_idle_ticks,
+            slow_commits_per_mille: plan.slow_commits_per_mille,
+            plans: BTreeMap::new(),
+            has_conflicting_plans: false,
+        }
+    }
+
+    /// The rings of `plan`. Reuses those of the initial plan, which is the common case.
+    pub(crate) fn rings(&self, plan: &RingPlan) -> Rings {
+        if *plan == self.topology.plan { self.rings.clone() } else { plan.rings() }
+    }
+
+    /// Records that a node has adopted `plan`.
+    pub(crate) fn record_plan(&mut self, plan: &RingPlan) {
+        let known = self.plans.entry(plan.epoch).or_insert_with(|| plan.clone());
+        self.has_conflicting_plans |= known != plan;
+    }
+
+    /// Records that a replica hides dead rows up to the GC watermark `clock`.
+    pub(crate) fn raise_gc_watermark(&mut self, slot: Slot, clock: Hlc) {
+        let gc_watermark = self.gc_watermark.entry(slot).or_default();
+        *gc_watermark = clock.max(*gc_watermark);
+    }
+
+    /// The highest GC watermark up to which some replica of `slot` hides dead rows.
+    pub(crate) fn gc_watermark(&self, slot: Slot) -> Hlc {
+        self.gc_watermark.get(&slot).copied().unwrap_or_default()
+    }
+
+    /// Whether every node has used approximately the correct time so far.
+    pub(crate) fn is_time_correct(&self) -> bool {
+        self.are_most_clocks_correct && self.undetected_clock_errors == 0
+    }
+
+    /// How long the next commit takes.
+    pub(crate) fn commit_time(&mut self) -> Micros {
+        if self.random.chance(self.slow_commits_per_mille) {
+            self.random.log_uniform(5 * MS..500 * MS)
+        } else {
+            50 + self.random.below(MS)
+        }
+    }
+}
+
+fn settings(plan: &RunPlan) -> ControlSettings {
+    let defaults = ControlSettings::default();
+    let window = |grace| Duration::from_micros(grace / GRACE_TO_HINT_WINDOW_RATIO);
+    ControlSettings {
+        // Without tombstone GC, the grace period never ends.
+        grace: plan.grace.map_or(Duration::MAX, Duration::from_micros),
+        hint_window: plan.grace.map_or(defaults.hint_window, window),
+        repair_interval: Duration::from_micros(plan.repair_interval.unwrap_or_default()),
+        sweep_interval: Duration::from_micros(plan.sweep_interval),
+        ..defaults
+    }
+}
+
+/// The slots of `keys`, ascending.
+pub(crate) fn slots_of(keys: &[Key]) -> Vec<Slot> {
+    let slots: BTreeSet<Slot> = keys.iter().map(|key| key.key_ref().slot()).collect();
+    slots.into_iter().collect()
+}

@@ -1,0 +1,111 @@
+//! Checks SCAN and DBSIZE on the quiescent cluster: each live key is returned once and counted once.
+
+use std::collections::BTreeSet;
+
+use gyre_cluster::coordinator::{Coordinator, PREFIX_END, Tag};
+use gyre_cluster::level::Consistency;
+use gyre_cluster::outcome::Outcome;
+use gyre_cluster::time::Now;
+use gyre_storage::{SlotSet, UnixMillis};
+
+use crate::checkers::ensure;
+use crate::clock::true_time_ms;
+use crate::history::Key;
+use crate::network::WORKERS;
+use crate::shell::SimShell;
+use crate::world::World;
+
+/// The tag of scans and counts, distinct from those of key operations. Only one is in flight at a time.
+pub(crate) const KEYSPACE_TAG: Tag = Tag(1 << 61);
+/// A key that expires within this time of now may or may not be found, because the nodes' clocks differ
+/// slightly.
+const EXPIRY_MARGIN_MS: u64 = 2_000;
+
+impl World {
+    /// Scans and counts the keys of every database.
+    pub(crate) fn check_keyspace(&mut self) -> Result<(), String> {
+        if self.env.grace.is_some() {
+            // With tombstone GC, replicas advance their watermarks at different times.
+            return Ok(());
+        }
+        let databases: BTreeSet<u8> = self.plan.keys.iter().map(|key| key.db).collect();
+        for db in databases {
+            let possible = self.live_key_names(db, |now| now.saturating_sub(EXPIRY_MARGIN_MS));
+            let found = self.scan(db)?;
+            let counted = self.count_keys(db)?;
+            let certain = self.live_key_names(db, |now| now + EXPIRY_MARGIN_MS);
+            let names: BTreeSet<String> = found.iter().cloned().collect();
+            ensure!(
+                names.len() == found.len() && certain.is_subset(&names) && names.is_subset(&possible),
+                "database {db} has the live keys {certain:?}, but a scan found {found:?}"
+            );
+            ensure!(
+                (certain.len()..=possible.len()).contains(&counted),
+                "database {db} has the live keys {certain:?}, but {counted} were counted"
+            );
+        }
+        Ok(())
+    }
+
+    /// The keys of database `db` that are live at `when(now)`, in Unix milliseconds.
+    fn live_key_names(&self, db: u8, when: impl Fn(u64) -> u64) -> BTreeSet<String> {
+        let at = UnixMillis(when(true_time_ms(self.env.queue.now())));
+        let is_alive = |&(index, key): &(usize, &Key)| {
+            let replica = self.checkers.key(index).replicas[0];
+            key.db == db && self.nodes[replica].stored_record(key.key_ref()).view(at).is_some()
+        };
+        self.plan.keys.iter().enumerate().filter(is_alive).map(|(_, key)| text(&key.name)).collect()
+    }
+
+    /// Scans database `db` in small pages, each through a random node, and returns the key names. The
+    /// replicas have converged, so no key is uncertain.
+    fn scan(&mut self, db: u8) -> Result<Vec<String>, String> {
+        let (mut found, mut from) = (Vec::new(), 0);
+        loop {
+            let level = self.env.random.pick(&[Consistency::One, Consistency::Quorum, Consistency::All]);
+            let keys_max = self.env.random.within(1..10) as usize;
+            let outcome = self.run_on_random_worker(|core, shell, now| {
+                core.scan(shell, now, KEYSPACE_TAG, db, from, PREFIX_END, keys_max, level);
+            })?;
+            let Outcome::Scanned { keys, next, .. } = outcome else {
+                return Err(format!("a scan has the unexpected outcome {outcome:?}"));
+            };
+            found.extend(keys.iter().map(|key| text(&key.name)));
+            match next {
+                None => return Ok(found),
+                Some(next) if next > from => from = next,
+                Some(next) => {
+                    return Err(format!("the scan cursor did not advance: {from} is followed by {next}"));
+                }
+            }
+        }
+    }
+
+    fn count_keys(&mut self, db: u8) -> Result<usize, String> {
+        let outcome = self
+            .run_on_random_worker(|core, shell, now| core.count(shell, now, KEYSPACE_TAG, &SlotSet::all()))?;
+        let Outcome::Counted(counts) = outcome else {
+            return Err(format!("a count has the unexpected outcome {outcome:?}"));
+        };
+        Ok(counts.get(usize::from(db)).map_or(0, |count| count.keys as usize))
+    }
+
+    /// Runs `call`, which must use the tag [`KEYSPACE_TAG`], on a random worker of a random node, and returns the
+    /// outcome.
+    fn run_on_random_worker(
+        &mut self,
+        call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now),
+    ) -> Result<Outcome, String> {
+        if let Some(outcome) = self.internal_outcomes.remove(&KEYSPACE_TAG.0) {
+            return Err(format!("a scan or a count ended a second time, with {outcome:?}"));
+        }
+        let (node, worker) = (self.env.random.index(self.plan.nodes), self.env.random.index(WORKERS));
+        self.nodes[node].step(&mut self.env, worker, call);
+        self.deliver();
+        self.outcome_of(KEYSPACE_TAG)
+    }
+}
+
+fn text(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}

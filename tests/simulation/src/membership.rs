@@ -1,0 +1,264 @@
+//! Each process's topology document, its propagation, and member expiry. Nodes reject an expired member,
+//! which learns of its expiry and rejoins empty.
+
+use std::sync::Arc;
+
+use gyre_cluster::control::ControlInput;
+use gyre_cluster::node::NodeId;
+use gyre_cluster::tombstone_gc::member_expiry::ExpiryVote;
+use gyre_cluster::topology::{Endpoint, Member, Topology};
+use gyre_storage::{Hlc, Store};
+
+use crate::checkers::DataLoss;
+use crate::environment::Env;
+use crate::event::Event;
+use crate::fault::FaultEvent;
+use crate::mutation::Mutation;
+use crate::network::{LinkIndex, WORKERS, WorkerAddress};
+use crate::node::{META_INCARNATION, Node, Process, node_id};
+use crate::plan::RunPlan;
+use crate::queue::{MS, Micros, SECOND};
+use crate::world::World;
+
+const META_TOPOLOGY: &str = "topology";
+/// For this long after a node has returned, its peers may still expire it, because they have not noticed its
+/// return.
+const RETURN_DETECTION_TIME_MAX: Micros = 60 * SECOND;
+
+/// The initial topology document, which lists all nodes.
+pub(crate) fn topology(plan: &RunPlan, vnodes: u32) -> Arc<Topology> {
+    let endpoint = |node| Endpoint::new(format!("node-{node}"), 6379);
+    let member = |node| Member {
+        id: node_id(node),
+        incarnation: 1,
+        revision: 0,
+        disk_id: 1,
+        client_addr: endpoint(node),
+        tls_port: 0,
+        peer_addr: endpoint(node),
+        rack: None,
+        vnodes,
+        build: "simulated".into(),
+    };
+    let mut topology =
+        Topology::bootstrap(1, "simulated", plan.replication as u8, (0..plan.owners).map(member));
+    for node in plan.owners..plan.nodes {
+        topology.admit(&member(node)).expect("the cluster is below its member limit");
+    }
+    Arc::new(topology)
+}
+
+/// Loads the topology document for a starting process of node `id`. Returns `None` if the disk fails.
+pub(crate) fn open(store: &Store, id: NodeId, incarnation: u64, env: &Env) -> Option<Topology> {
+    let known = store.meta_get(META_TOPOLOGY).ok()?.and_then(|bytes| Topology::decode(&bytes).ok());
+    let mut topology = known.unwrap_or_else(|| (*env.topology).clone());
+    let current = Member { incarnation, ..topology.members[&id].clone() };
+    topology.renew(&current).expect("the node is a member");
+    store.meta_put(META_TOPOLOGY, &topology.encode()).ok()?;
+    store.set_flush_versions(&topology.flush_versions_by_database()).ok()?;
+    Some(topology)
+}
+
+/// The state with which an expired member rejoins.
+struct Rejoin {
+    incarnation: u64,
+    clock: Hlc,
+    topology: Topology,
+}
+
+impl Node {
+    /// Whether this node rejects messages from `peer` because it is an expired member.
+    pub(crate) fn is_expired_member(&self, env: &Env, peer: usize) -> bool {
+        let topology = self.process.as_ref().map(|process| &process.topology);
+        topology.is_some_and(|topology| topology.is_expired(node_id(peer), env.incarnations[peer]))
+    }
+
+    /// Expires the member that `vote` names, so that the cluster proceeds without its data.
+    pub(crate) fn expire_member(&mut self, env: &mut Env, vote: ExpiryVote) {
+        let Some(process) = &self.process else { return };
+        let mut topology = process.topology.clone();
+        // Planted bug: the cluster proceeds without the member, but does not record its expiry.
+        let is_recorded = env.mutation != Some(Mutation::WatermarkNotAgreed);
+        if is_recorded && topology.expire_member(vote.member, vote.incarnation) {
+            self.install(env, topology);
+        }
+    }
+
+    /// Merges a received topology document.
+    pub(crate) fn merge_topology(&mut self, env: &mut Env, bytes: &[u8]) {
+        let Some(process) = &self.process else { return };
+        let other = Topology::decode(bytes).expect("peers send valid topology documents");
+        let mut topology = process.topology.clone();
+        if topology.merge(&other).expect("all nodes belong to one cluster").any() {
+            self.install(env, topology);
+        }
+    }
+
+    /// Persists and applies `topology`. Returns `false` if it cannot be persisted.
+    pub(crate) fn install(&mut self, env: &mut Env, topology: Topology) -> bool {
+        let Some(process) = &mut self.process else { return false };
+        let stored = process.store.meta_put(META_TOPOLOGY, &topology.encode());
+        if stored
+            .and_then(|()| process.store.set_flush_versions(&topology.flush_versions_by_database()))
+            .is_err()
+        {
+            return false;
+        }
+        let expired: Vec<usize> =
+            topology.expired_members().iter().map(|member| env.node_indices[member]).collect();
+        if topology.plan != process.topology.plan {
+            process.rings = env.rings(&topology.plan);
+            env.record_plan(&topology.plan);
+            let ring = match env.mutation {
+                Some(Mutation::BridgeIgnored) => &process.rings.current,
+                _ => &process.rings.routing,
+            };
+            let (ring, epoch) = (Arc::clone(ring), topology.plan.routed_since);
+            self.each_core(env, |core| core.set_ring(Arc::clone(&ring), epoch));
+        }
+        let Some(process) = &mut self.process else { return false };
+        process.topology = topology;
+        self.publish_topology(env);
+        for member in expired {
+            if member == self.index {
+                env.queue.after(0, Event::Fault(FaultEvent::Rejoin(member)));
+            } else {
+                self.close_links(env, member);
+            }
+        }
+        true
+    }
+
+    /// Passes the topology document to the control plane. Under a planted bug, it lists every down node as
+    /// expired.
+    pub(crate) fn publish_topology(&mut self, env: &mut Env) {
+        let Some(process) = &self.process else { return };
+        let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.joint));
+        if env.mutation == Some(Mutation::WatermarkNotAgreed) {
+            let peers = (0..env.network.nodes).filter(|&peer| peer != self.index);
+            for peer in peers.filter(|&peer| !process.control.core.is_available(node_id(peer))) {
+                topology.expire_member(node_id(peer), env.incarnations[peer]);
+            }
+        }
+        self.control(env, ControlInput::Topology { topology: Box::new(topology), ring });
+    }
+
+    /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's document when a peer goes down or returns.
+    pub(crate) fn distort_topology(&mut self, env: &mut Env) {
+        if env.mutation == Some(Mutation::WatermarkNotAgreed) {
+            self.publish_topology(env);
+        }
+    }
+
+    /// Closes every link with `peer`, in both directions.
+    fn close_links(&self, env: &mut Env, peer: usize) {
+        for (owner, other) in [(self.index, peer), (peer, self.index)] {
+            for worker in 0..WORKERS {
+                let link = LinkIndex::of(WorkerAddress { node: owner, worker }, other, env.network.nodes);
+                if let Some(connection) = env.network.connection(link) {
+                    env.queue.after(MS, Event::LinkBroken { link, connection });
+                }
+            }
+        }
+    }
+
+    /// The state with which this node rejoins, or `None` if it has not expired.
+    fn rejoin(&self, env: &Env) -> Option<Rejoin> {
+        let process = self.process.as_ref().filter(|_| self.is_expired_member(env, self.index))?;
+        let mut topology = process.topology.clone();
+        let known = topology.members[&node_id(self.index)].incarnation;
+        let incarnation = self.incarnation.max(known) + 1;
+        topology.rejoin_empty(node_id(self.index), incarnation);
+        Some(Rejoin { incarnation, clock: process.hlc.now(), topology })
+    }
+
+    /// Initializes the stopped node's empty store for its next incarnation.
+    fn reset_for_rejoin(&mut self, Rejoin { incarnation, clock, topology }: &Rejoin) {
+        self.incarnation = incarnation - 1;
+        self.with_store(|store| {
+            let last = self.incarnation.to_be_bytes();
+            let put = store.meta_put(META_TOPOLOGY, &topology.encode());
+            put.and_then(|()| store.meta_put(META_INCARNATION, &last))
+                .and_then(|()| store.persist_clock(*clock))
+                .and_then(|()| store.sync())
+                .expect("writes to a new disk succeed");
+        });
+    }
+}
+
+impl World {
+    /// Whether either node rejects the other as an expired member. If `owner` has expired, it is notified.
+    pub(crate) fn rejects_connection(&mut self, owner: usize, peer: usize) -> bool {
+        let is_expired = self.nodes[peer].is_expired_member(&self.env, owner);
+        if is_expired {
+            for (from, to) in [(peer, owner), (owner, peer)] {
+                let Some(Process { topology, .. }) = &self.nodes[from].process else { continue };
+                let bytes = topology.encode();
+                self.nodes[to].merge_topology(&mut self.env, &bytes);
+            }
+        }
+        is_expired || self.nodes[owner].is_expired_member(&self.env, peer)
+    }
+
+    /// Restarts a node with an empty store, after it has learned that it is an expired member.
+    pub(crate) fn rejoin(&mut self, node: usize) {
+        if self.nodes[node].is_paused {
+            return self.env.queue.after(SECOND, Event::Fault(FaultEvent::Rejoin(node)));
+        }
+        let Some(rejoin) = self.nodes[node].rejoin(&self.env) else { return };
+        let verdict = self.check_absence(node);
+        self.violated(verdict);
+        self.stop(node, 50 * MS);
+        if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
+            self.nodes[node].lose_disk(self.plan.is_cold);
+        }
+        self.unsafe_disks.remove(&node);
+        self.nodes[node].reset_for_rejoin(&rejoin);
+        self.rows_lost_at[node] = Some(self.env.queue.now());
+        if self.env.mutation != Some(Mutation::ExpiredMemberKeepsData) {
+            self.handle_data_loss(node, DataLoss::Disk);
+        }
+        self.report.expired_members += 1;
+        self.env.queue.after(SECOND, Event::Fault(FaultEvent::Start(node)));
+    }
+
+    /// Checks that a node expired only after it was unreachable for the whole grace period.
+    fn check_absence(&self, node: usize) -> Result<(), String> {
+        let (now, grace) = (self.env.queue.now(), self.env.grace.unwrap_or_default());
+        let (from, until) = self.absences[node].unwrap_or((now, None));
+        let downtime = until.unwrap_or(now) - from;
+        if downtime >= grace && until.is_none_or(|until| until + RETURN_DETECTION_TIME_MAX > now) {
+            return Ok(());
+        }
+        Err(format!("node {node} expired although it was down for only {} s", downtime / SECOND))
+    }
+
+    /// Records the start of an absence when a process stops, or its end when the node
+    /// has a link again.
+    pub(crate) fn note_absence(&mut self, node: usize, is_down: bool) {
+        let now = self.env.queue.now();
+        match &mut self.absences[node] {
+            Some((_, until @ None)) if !is_down => *until = Some(now),
+            Some((_, None)) => {}
+            other if is_down => *other = Some((now, None)),
+            _ => {}
+        }
+    }
+
+    /// Whether every replica has the newest rows of all its keys, all nodes are up, and no disk is about to
+    /// lose data.
+    pub(crate) fn is_fully_replicated(&self) -> bool {
+        if !self.unsafe_disks.is_empty() || self.nodes.iter().any(|node| node.process.is_none()) {
+            return false;
+        }
+        self.plan.keys.iter().enumerate().all(|(index, key)| {
+            let gc_watermark = self.env.gc_watermark(key.key_ref().slot());
+            let digest = |node: &usize| {
+                self.nodes[*node].stored_record(key.key_ref()).apply_gc_watermark(gc_watermark).digest()
+            };
+            let mut replicas = self.checkers.key(index).replicas.iter().map(digest);
+            let first = replicas.next();
+            replicas.all(|digest| Some(digest) == first)
+        })
+    }
+}

@@ -1,0 +1,460 @@
+//! The phases of a run: fault injection, healing, and the final checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use gyre_cluster::clock::agreement::ClockState;
+use gyre_cluster::level::{Consistency, Quorums};
+use gyre_cluster::message::Levels;
+use gyre_cluster::outcome::Outcome;
+use gyre_storage::tree::PrefixRange;
+use gyre_storage::{Hlc, KeyRef, PREFIX_END, Record, SlotSet, StorageError, Store, SweepPass, UnixMillis};
+
+use crate::checkers::convergence::normalize;
+use crate::clock::true_time_ms;
+use crate::environment::slots_of;
+use crate::event::Event;
+use crate::history::{Action, Key};
+use crate::network::WORKERS;
+use crate::node::{Node, node_id};
+use crate::queue::{HOUR, Micros, SECOND};
+use crate::report::SimulationReport;
+use crate::workload::PlannedOperation;
+use crate::world::World;
+
+/// The number of operations from a key's history that are printed with a violation.
+const HISTORY_LINES: usize = 30;
+
+/// Peers accept a clock that was an hour ahead once that hour has passed.
+const RECOVERY_TIME_MAX: Micros = 2 * HOUR;
+/// The deadline for replaying all hints. The backoff for a target that has failed often is one minute.
+const HINTS_TIME_MAX: Micros = 5 * 60 * SECOND;
+/// The anti-entropy interval in the final phase, if anti-entropy was disabled before.
+const REPAIR_INTERVAL: Micros = 10 * SECOND;
+/// The deadline for frequent anti-entropy to complete. An earlier lost message blocks a session for one
+/// minute.
+const REPAIR_TIME_MAX: Micros = 10 * 60 * SECOND;
+/// How long clients keep running after the cluster has recovered.
+const RECOVERED_TIME: Micros = 3 * SECOND;
+/// The deadline for purging all tombstones, in grace periods. A tombstone must be one grace period old, and
+/// GC watermarks advance in thirds of one.
+const PURGE_GRACE_PERIODS_MAX: Micros = 3;
+/// An upper bound on the duration of any operation.
+const DRAIN_TIME: Micros = 10 * SECOND;
+
+/// The client-visible content of a record.
+#[derive(Debug, PartialEq)]
+struct VisibleValue {
+    view: String,
+    siblings: usize,
+    expiry: Option<UnixMillis>,
+}
+
+impl World {
+    /// Runs all phases.
+    ///
+    /// # Errors
+    /// Returns the violation, with the history of the affected key.
+    pub(crate) fn run(&mut self) -> Result<SimulationReport, String> {
+        let result = self.run_phases();
+        self.report.finish(&self.env, &self.checkers, self.faults_injected);
+        if self.plan.transactions.is_some() {
+            return result
+                .map(|()| self.report.clone())
+                .map_err(|message| self.describe_transaction_failure(&message));
+        }
+        match result {
+            Ok(()) => Ok(self.report.clone()),
+            Err(message) => Err(format!(
+                "at {:.6} s: {message}\n{} nodes, RF {}, {:?}, skew {} µs, faults {:?}\nlast operations on {} (replicas {:?}):\n{}",
+                self.env.queue.now() as f64 / SECOND as f64,
+                self.plan.nodes,
+                self.plan.replication,
+                self.plan.fsync,
+                self.plan.skew,
+                self.plan.faults,
+                String::from_utf8_lossy(&self.plan.keys[self.last_checked_key].name),
+                self.checkers.key(self.last_checked_key).replicas,
+                self.history.tail(self.last_checked_key, HISTORY_LINES),
+            )),
+        }
+    }
+
+    fn run_phases(&mut self) -> Result<(), String> {
+        self.run_until(self.plan.duration)?;
+        self.are_clients_stopped = true;
+        self.heal();
+        self.make_all_nodes_owners()?;
+        self.wait_for_recovery()?;
+        self.wait_for_final_ring()?;
+        self.recovered_at = Some(self.env.queue.now());
+        self.are_clients_stopped = false;
+        (0..self.clients.len()).for_each(|client| self.env.queue.after(0, Event::Client { client }));
+        self.run_until(self.env.queue.now() + RECOVERED_TIME + self.plan.think_time)?;
+        self.are_clients_stopped = true;
+        self.run_until(self.env.queue.now() + DRAIN_TIME)?;
+        self.check_idle()?;
+        self.check_linearizability()?;
+        self.drain_hints()?;
+        if self.plan.transactions.is_some() {
+            self.run_anti_entropy()?;
+            return self.check_transactions();
+        }
+        if self.plan.repair_interval.is_none() {
+            let checked_keys = self.checkers.check_hinted_handoff(
+                &self.plan,
+                &self.nodes,
+                &self.history,
+                &self.env.handoff,
+            )?;
+            self.report.keys_handed_off += checked_keys as u64;
+            if self.plan.network_conditions.duplicates_per_mille == 0 {
+                // A repair message that is duplicated and arrives late carries no hint.
+                self.env.handoff.check_fallback_rows_deleted(&self.nodes, &self.ring)?;
+            }
+        }
+        self.report.before_reads = self.checkers.convergence(&self.plan.keys, &self.nodes, &self.env);
+        if self.plan.ends_with_repair {
+            self.run_anti_entropy()?;
+            self.sweep_all_nodes();
+            self.check_equal()?;
+            self.check_merkle_digests()?;
+        }
+        self.read_all_keys()?;
+        self.sweep_all_nodes();
+        self.check_equal()?;
+        self.check_keyspace()?;
+        self.run_tombstone_gc()
+    }
+
+    /// Runs until every node is up, is connected to every other node, and is considered alive by all of them.
+    fn wait_for_recovery(&mut self) -> Result<(), String> {
+        let end = self.env.queue.now() + RECOVERY_TIME_MAX;
+        while !self.has_recovered() {
+            if self.env.queue.now() > end {
+                return Err(format!("the cluster has not recovered: {}", self.recovery_blocker()));
+            }
+            self.run_until(self.env.queue.now() + SECOND)?;
+        }
+        // Drain the messages sent before the recovery, so that they are not attributed to the recovered
+        // cluster.
+        self.run_until(self.env.queue.now() + DRAIN_TIME)
+    }
+
+    fn has_recovered(&self) -> bool {
+        self.recovery_blocker().is_empty()
+    }
+
+    /// Describes why the cluster has not recovered yet, or returns an empty string if it has.
+    fn recovery_blocker(&self) -> String {
+        let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
+        for node in &self.nodes {
+            if !node.is_running() || node.is_poisoned() {
+                return format!("node {} is not running", node.index);
+            }
+            let Some(process) = &node.process else { continue };
+            if process.store.is_full() {
+                return format!("node {} has a full disk", node.index);
+            }
+            if !process.hlc.is_trusted() || process.control.core.clock().state != ClockState::Agreed {
+                return format!("node {} has not agreed on the time with its peers", node.index);
+            }
+        }
+        if let Some(message) = self.rejected_clock(true_time).or_else(|| self.expired_members()) {
+            return message;
+        }
+        for owner in 0..self.plan.nodes {
+            for peer in (0..self.plan.nodes).filter(|&peer| peer != owner) {
+                if !self.env.network.is_linked(owner, peer) {
+                    return format!("node {owner} has no link to {peer}");
+                }
+                let control = self.nodes[owner].process.as_ref().map(|process| &process.control.core);
+                if !control.is_some_and(|control| control.is_available(node_id(peer))) {
+                    return format!("node {owner} considers node {peer} down, or its disk full");
+                }
+            }
+        }
+        String::new()
+    }
+
+    /// Describes a hybrid logical clock that is so far ahead that another node rejects it.
+    fn rejected_clock(&self, true_time: UnixMillis) -> Option<String> {
+        let clocks: Vec<_> = self.nodes.iter().filter_map(|node| node.process.as_ref()).collect();
+        for observer in &clocks {
+            let accepted_ms = observer
+                .control
+                .core
+                .clock()
+                .majority_hlc
+                .millis()
+                .max(true_time.0)
+                .max(observer.hlc.now().millis());
+            if let Some(ahead) = clocks.iter().find(|other| other.hlc.now().millis() > accepted_ms) {
+                return Some(format!("a clock is {} ms ahead", ahead.hlc.ahead_ms(true_time)));
+            }
+        }
+        None
+    }
+
+    /// Describes the expired members that have not rejoined empty, or that some node does not know to have
+    /// rejoined.
+    fn expired_members(&self) -> Option<String> {
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let expired: BTreeSet<_> = processes.flat_map(|process| process.topology.expired_members()).collect();
+        (!expired.is_empty()).then(|| format!("the expired members {expired:?} have not rejoined"))
+    }
+
+    /// Checks linearizability (invariant 14).
+    fn check_linearizability(&mut self) -> Result<(), String> {
+        self.report.linearizable_operations +=
+            self.checkers.check_linearizability().map_err(|(key, message)| {
+                self.last_checked_key = key;
+                message
+            })? as u64;
+        Ok(())
+    }
+
+    /// Runs until no node holds a hint (invariant 6).
+    fn drain_hints(&mut self) -> Result<(), String> {
+        let end = self.env.queue.now() + HINTS_TIME_MAX;
+        while let Some(message) = self.nodes.iter().find_map(|node| {
+            let stats = node.process.as_ref()?.store.hint_stats();
+            (!stats.is_empty()).then(|| format!("node {} still holds hints: {stats:?}", node.index))
+        }) {
+            if self.env.queue.now() > end {
+                return Err(message);
+            }
+            self.run_until(self.env.queue.now() + SECOND)?;
+        }
+        Ok(())
+    }
+
+    /// Runs periodic anti-entropy until every node has completed a full pass that started after the hints
+    /// drained.
+    fn run_anti_entropy(&mut self) -> Result<(), String> {
+        if self.env.repair_interval.is_none() {
+            self.env.repair_interval = Some(REPAIR_INTERVAL);
+            self.env.settings.repair_interval = Duration::from_micros(REPAIR_INTERVAL);
+        }
+        let interval = self.env.repair_interval.unwrap_or_default();
+        let end = self.env.queue.now() + REPAIR_TIME_MAX + 3 * interval;
+        let since = Hlc::from_millis(true_time_ms(self.env.queue.now()));
+        loop {
+            let unfinished = self.nodes.iter().find(|node| !node.has_repaired_since(&self.ring, since));
+            let Some(unfinished) = unfinished else { return Ok(()) };
+            if self.env.queue.now() > end {
+                return Err(format!(
+                    "node {} has not completed anti-entropy: {}",
+                    unfinished.index,
+                    unfinished.status(end)
+                ));
+            }
+            self.run_until(self.env.queue.now() + SECOND)?;
+        }
+    }
+
+    /// Checks that the Merkle digests of all replicas agree.
+    fn check_merkle_digests(&mut self) -> Result<(), String> {
+        for slot in slots_of(&self.plan.keys) {
+            let range = PrefixRange::of_slot(slot);
+            let digests = |node: &Node| node.with_store(|store| store.range_digests(&[range]));
+            let replicas = self.ring.replicas(slot).iter().map(|id| &self.nodes[self.env.node_indices[id]]);
+            let mut digests = replicas.map(|node| (node.index, digests(node)));
+            let gc_watermarks =
+                self.nodes.iter().map(|node| node.with_store(|store| store.gc_watermark(slot).hidden));
+            let first = digests.next();
+            if gc_watermarks.collect::<BTreeSet<Hlc>>().len() > 1 {
+                // Replicas advance their GC watermarks at different times.
+                continue;
+            }
+            if let Some(other) =
+                digests.find(|(_, digests)| Some(digests) != first.as_ref().map(|(_, digests)| digests))
+            {
+                return Err(format!("the Merkle digests of slot {slot} differ: {first:?}, {other:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the nodes' own tombstone GC purge everything deleted or expired by now. Checks that none of it
+    /// remains on any disk, and that live data is unchanged.
+    fn run_tombstone_gc(&mut self) -> Result<(), String> {
+        let Some(grace) = self.env.grace else { return Ok(()) };
+        let live = self.live_keys();
+        let end = self.env.queue.now() + PURGE_GRACE_PERIODS_MAX * grace + REPAIR_TIME_MAX;
+        let dead_before = Hlc::from_millis(true_time_ms(self.env.queue.now()));
+        while let Some(message) = self.leftover_tombstone(dead_before) {
+            if self.env.queue.now() > end {
+                return Err(message);
+            }
+            self.run_until(self.env.queue.now() + 10 * SECOND)?;
+        }
+        for (key, (before, after)) in live.iter().zip(self.live_keys()).enumerate() {
+            self.last_checked_key = key;
+            for (before, after) in before.iter().zip(&after) {
+                let is_resurrected = before.is_none() && after.is_some();
+                let is_changed =
+                    before.as_ref().is_some_and(|visible| visible.expiry.is_none()) && before != after;
+                if is_resurrected || is_changed {
+                    return Err(format!(
+                        "tombstone GC changed a replica's visible value from {before:?} to {after:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn leftover_tombstone(&self, dead_before: Hlc) -> Option<String> {
+        self.nodes.iter().find_map(|node| node.leftover_tombstone(self.env.queue.now(), dead_before))
+    }
+
+    /// The client-visible content of each replica of each key.
+    fn live_keys(&self) -> Vec<Vec<Option<VisibleValue>>> {
+        let true_time = UnixMillis(true_time_ms(self.env.queue.now()));
+        let visible = |record: &Record| {
+            let view = format!("{:?}", record.view(true_time)?);
+            Some(VisibleValue {
+                view,
+                siblings: record.siblings(true_time).len(),
+                expiry: record.expiry(true_time),
+            })
+        };
+        let replica_values = |(index, key): (usize, &Key)| {
+            let replicas = self.checkers.key(index).replicas.iter();
+            replicas.map(|&node| visible(&self.nodes[node].stored_record(key.key_ref()))).collect()
+        };
+        self.plan.keys.iter().enumerate().map(replica_values).collect()
+    }
+
+    /// Checks for leaks: every operation has ended, and every lock is free (invariant 10).
+    fn check_idle(&self) -> Result<(), String> {
+        if let Some(operation) = self.history.pending().next() {
+            return Err(format!("an operation never ended\n{operation}"));
+        }
+        for node in &self.nodes {
+            let Some(process) = &node.process else { continue };
+            if process.locks.locked_count() > 0 {
+                return Err(format!("node {} holds {} locks", node.index, process.locks.locked_count()));
+            }
+            if !process.transactions.is_empty() {
+                return Err(format!(
+                    "node {} has unfinished transactions: {:?}",
+                    node.index, process.transactions
+                ));
+            }
+            let in_flight: usize = process.workers.iter().map(|worker| worker.core.in_flight()).sum();
+            if in_flight > 0 {
+                return Err(format!("node {} still has {in_flight} operations in flight", node.index));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads every key at QUORUM, then at ALL. Checks that no required write is lost; read repair then
+    /// updates every replica.
+    fn read_all_keys(&mut self) -> Result<(), String> {
+        for key in 0..self.plan.keys.len() {
+            self.last_checked_key = key;
+            for level in [Consistency::Quorum, Consistency::All] {
+                let node = self.env.random.index(self.plan.nodes);
+                let worker = self.env.random.index(WORKERS);
+                let levels = Levels { read: level, write: level, quorums: Quorums::Strict };
+                let tag =
+                    self.submit(None, node, worker, PlannedOperation { key, action: Action::Get, levels });
+                let Outcome::Record(record) = self.outcome_of(tag)? else {
+                    return Err(format!(
+                        "a read failed after the cluster had healed\n{}",
+                        self.history.get(tag)
+                    ));
+                };
+                if level == Consistency::All {
+                    let wall = UnixMillis(true_time_ms(self.env.queue.now()));
+                    self.checkers.check_final_state(key, &record, wall, &self.env)?;
+                }
+            }
+        }
+        self.run_until(self.env.queue.now() + SECOND)
+    }
+
+    /// Runs the expiry sweeper on every replica, as each would itself a little later.
+    fn sweep_all_nodes(&mut self) {
+        let until = UnixMillis(true_time_ms(self.env.queue.now()));
+        let sweep = |store: &Store| {
+            let mut pass = Some(SweepPass::default());
+            while let Some(from) = pass {
+                pass = store.sweep(from, until, 1_000).ok().and_then(|step| step.next);
+            }
+        };
+        self.nodes.iter().for_each(|node| node.with_store(sweep));
+    }
+
+    /// Checks invariant 6: all replicas of every key are equal, cell for cell, both in point reads and in a
+    /// full scan.
+    fn check_equal(&mut self) -> Result<(), String> {
+        for (index, key) in self.plan.keys.iter().enumerate() {
+            self.last_checked_key = index;
+            self.checkers.check_equal(index, key, &self.nodes, &self.env)?;
+        }
+        for node in &self.nodes {
+            self.check_scan(node)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a node's incrementally maintained key count matches a full scan, after uncertain counts
+    /// are recomputed.
+    fn check_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
+        let now = UnixMillis(true_time_ms(self.env.queue.now()));
+        let (live, counts) = node
+            .with_store(|store| {
+                let is_live = |(db, name, record): &&(u8, Vec<u8>, Record)| {
+                    let gc_watermark = store.gc_watermark(KeyRef::new(*db, name).slot());
+                    record.apply_gc_watermark(gc_watermark.hidden).view(now).is_some()
+                };
+                let live = entries.iter().filter(is_live).count() as u64;
+                // The server does this incrementally in the background.
+                while store.recount_step(now, usize::MAX)? {}
+                Ok::<_, StorageError>((live, store.count_keys(&SlotSet::all(), now)?))
+            })
+            .map_err(|error| error.to_string())?;
+        let counted: u64 = counts.iter().map(|count| count.keys).sum();
+        if counted != live {
+            return Err(format!("node {}: {live} live keys, {counted} counted", node.index));
+        }
+        Ok(())
+    }
+
+    /// Checks that a full scan of a node's disk returns the same keys and bytes as reads through the row
+    /// cache.
+    fn check_scan(&self, node: &Node) -> Result<(), String> {
+        let page = node.with_store(|store| store.scan(None, 0, PREFIX_END, usize::MAX, usize::MAX, true));
+        let page = page.map_err(|error| error.to_string())?;
+        self.check_count(node, &page.entries)?;
+        let mut scanned: BTreeMap<&[u8], &Record> =
+            page.entries.iter().map(|(_, name, record)| (&name[..], record)).collect();
+        for key in &self.plan.keys {
+            let scanned = scanned.remove(&key.name[..]).cloned().unwrap_or_default();
+            let scanned = scanned.apply_flush_version(node.with_store(|store| store.flush_version(key.db)));
+            let read = node.stored_record(key.key_ref());
+            // Dead rows below the GC watermark may still be on disk, but reads hide them.
+            let gc_watermark = self.env.gc_watermark(key.key_ref().slot());
+            let alive = |record: &Record| normalize(&record.apply_gc_watermark(gc_watermark), key.key_ref());
+            if alive(&read) != alive(&scanned) {
+                return Err(format!(
+                    "node {}: a read of {} returns {read:?}, but a scan returns {scanned:?}",
+                    node.index,
+                    String::from_utf8_lossy(&key.name)
+                ));
+            }
+        }
+        if let Some((name, record)) = scanned.first_key_value() {
+            return Err(format!(
+                "node {}: found a key that no operation wrote: {} {record:?}",
+                node.index,
+                String::from_utf8_lossy(name)
+            ));
+        }
+        Ok(())
+    }
+}

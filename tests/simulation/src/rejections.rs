@@ -1,0 +1,62 @@
+//! Statistics on operations that were rejected before anything was sent.
+
+use std::fmt;
+
+use gyre_cluster::level::Quorums;
+
+use crate::history::{Operation, OperationStatus};
+use crate::node::Node;
+
+/// Counts of rejected operations, by cause. Clients choose nodes uniformly, including nodes that they do not
+/// know to be down.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RejectionCounts {
+    /// The node had no running process, so the connection was refused.
+    pub stopped: u64,
+    /// The node had just started, and had not yet compared its clock with its peers'.
+    pub clock_unverified: u64,
+    /// The node's store had failed.
+    pub failed: u64,
+    /// Under STRICT, too few replicas were known to be alive.
+    pub strict: u64,
+    /// Under SLOPPY, too few nodes were known to be alive, or a read-modify-write had no available primary.
+    pub sloppy: u64,
+    /// The node was overloaded.
+    pub overloaded: u64,
+}
+
+impl RejectionCounts {
+    /// Counts `operation`, which `node` rejected.
+    pub(crate) fn count(&mut self, operation: &Operation, node: &Node) {
+        let counter = match (&node.process, operation.levels.quorums) {
+            _ if operation.end == OperationStatus::Overloaded => &mut self.overloaded,
+            (None, _) => &mut self.stopped,
+            (Some(process), _) if !process.hlc.is_trusted() => &mut self.clock_unverified,
+            (Some(process), _) if process.store.poisoned().is_some() => &mut self.failed,
+            (Some(_), Quorums::Strict) => &mut self.strict,
+            (Some(_), Quorums::Sloppy) => &mut self.sloppy,
+        };
+        *counter += 1;
+    }
+
+    /// Adds the counts of another run.
+    pub(crate) fn add(&mut self, other: &RejectionCounts) {
+        self.stopped += other.stopped;
+        self.clock_unverified += other.clock_unverified;
+        self.failed += other.failed;
+        self.strict += other.strict;
+        self.sloppy += other.sloppy;
+        self.overloaded += other.overloaded;
+    }
+}
+
+impl fmt::Display for RejectionCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RejectionCounts { stopped, clock_unverified, failed, strict, sloppy, overloaded } = self;
+        write!(
+            f,
+            "unavailable: {stopped} on stopped nodes, {clock_unverified} before clock agreement, {failed} on nodes with a \
+             failed disk, {strict} STRICT and {sloppy} SLOPPY with too few live nodes, {overloaded} on overloaded nodes"
+        )
+    }
+}

@@ -1,0 +1,321 @@
+//! The invariants of the transaction workload.
+//!
+//! - **Atomic**: a transfer is in the ledgers of both its accounts, or in neither. Each balance equals the
+//!   sum of its ledger and its deposits. Each job is on one list, and is moved at most once from each.
+//! - **Durable**: every later operation observes an acknowledged transaction. No operation observes a
+//!   rejected one.
+//! - **Never partially visible**: once a plain read has returned a transfer in one ledger, every later
+//!   operation observes it in both.
+//! - **Unique**: no sequence number is issued twice, by INCR or by a transaction. No increment is lost, and
+//!   the sequence never decreases.
+//! - **Serial**: no acknowledged write to a mark lies between the version that a transaction read and the
+//!   version that it wrote. (This applies only to strings: counters and sets merge concurrent writes without
+//!   loss.)
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gyre_storage::Version;
+
+use super::program::{ACCOUNTS, MARK_COUNT, Observations, Program, duplicates};
+use crate::checkers::ensure;
+use crate::queue::Micros;
+
+/// The outcome of a transaction or command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TransactionStatus {
+    /// Acknowledged. Contains the version if it was a plain write.
+    Done(Option<Version>),
+    /// Rejected without any effect.
+    Rejected,
+    /// The outcome is unknown.
+    InDoubt,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    program: Program,
+    started_at: Micros,
+    ended: Option<(Micros, TransactionStatus)>,
+    /// When a plain read first returned it, or could have.
+    visible_at: Option<Micros>,
+}
+
+impl Entry {
+    /// Whether a read that started at `since` must observe the entry (`true`) or must not (`false`). `None`
+    /// if either is valid.
+    fn must_be_seen(&self, since: Micros) -> Option<bool> {
+        match self.ended {
+            Some((at, TransactionStatus::Done(_))) if at < since => Some(true),
+            Some((_, TransactionStatus::Rejected)) => Some(false),
+            _ => self.visible_at.is_some_and(|at| at < since).then_some(true),
+        }
+    }
+
+    /// If it is a transfer from or to `account`, its other account.
+    fn other_account(&self, account: usize) -> Option<usize> {
+        match self.program {
+            Program::Transfer { from, to, .. } if from == account => Some(to),
+            Program::Transfer { from, to, .. } if to == account => Some(from),
+            _ => None,
+        }
+    }
+}
+
+/// The record of all requested transactions and commands.
+#[derive(Debug, Default)]
+pub(crate) struct TransactionChecker {
+    entries: BTreeMap<u64, Entry>,
+    jobs: usize,
+    /// Jobs, and the lists that they were taken from.
+    moved: BTreeSet<(u64, usize)>,
+    /// Each observed sequence value, with the time and whether the observing operation issued it.
+    numbers: Vec<(Micros, i64, bool)>,
+    /// For each mark, the versions that transactions read and wrote, and the versions of acknowledged plain
+    /// writes.
+    marks: [MarkHistory; MARK_COUNT],
+}
+
+#[derive(Debug, Default)]
+struct MarkHistory {
+    changes: Vec<(Version, Version)>,
+    written: Vec<Version>,
+}
+
+type Verdict = Result<(), String>;
+
+impl TransactionChecker {
+    pub(super) fn jobs(&self) -> usize {
+        self.jobs
+    }
+
+    pub(super) fn begin(&mut self, id: u64, program: Program, now: Micros) {
+        self.jobs += usize::from(program == Program::Push);
+        self.entries.insert(id, Entry { program, started_at: now, ended: None, visible_at: None });
+    }
+
+    /// Records and checks that `id` ended at `now`. Its commit started at `since`, based on the given
+    /// observations.
+    pub(super) fn end(
+        &mut self,
+        id: u64,
+        end: TransactionStatus,
+        (since, now): (Micros, Micros),
+        observed: &Observations,
+        is_serializable: bool,
+    ) -> Verdict {
+        let Some(entry) = self.entries.get_mut(&id) else { return Ok(()) };
+        entry.ended = Some((now, end));
+        let program = entry.program;
+        ensure!(
+            end != TransactionStatus::Rejected || entry.visible_at.is_none(),
+            "a read returned the transaction, but it was reported as rejected"
+        );
+        let TransactionStatus::Done(version) = end else { return Ok(()) };
+        if let (Program::Write { mark }, Some(version)) = (program, version) {
+            self.marks[mark].written.push(version);
+        }
+        if !is_serializable {
+            return Ok(());
+        }
+        for (mark_history, change) in self.marks.iter_mut().zip(&observed.marks) {
+            mark_history.changes.push(*change);
+        }
+        if let (Program::Move { from }, Some(job)) = (program, observed.moved) {
+            ensure!(self.moved.insert((job, from)), "job {job} was taken twice from list {from}");
+        }
+        if let Some(number) = observed.number {
+            self.check_sequence_value(program, number, (since, now))?;
+        }
+        self.check_snapshot(observed, (since, now))
+    }
+
+    /// Checks the `ledger` of `account` that a plain read returned. The read ran from `since` to `now`.
+    pub(super) fn check_ledger_read(
+        &mut self,
+        account: usize,
+        ledger: &[u64],
+        (since, now): (Micros, Micros),
+    ) -> Verdict {
+        let returned: BTreeSet<u64> = ledger.iter().copied().collect();
+        for (id, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.other_account(account).is_some())
+        {
+            let is_returned = returned.contains(id);
+            ensure!(
+                entry.must_be_seen(since).is_none_or(|expected| expected == is_returned),
+                "transfer {id} has the wrong visibility ({is_returned}) in ledger {account}: {entry:?}"
+            );
+            if is_returned {
+                entry.visible_at.get_or_insert(now);
+            }
+        }
+        Ok(())
+    }
+
+    /// The transfers of `account` that began after `since`, and that are not known to be committed or aborted, with their other accounts.
+    pub(super) fn undecided_transfers(&self, account: usize, since: Micros) -> Vec<(u64, usize)> {
+        let recent = self.entries.iter().rev().take_while(|(_, entry)| entry.started_at > since);
+        let undecided = recent.filter(|(_, entry)| entry.must_be_seen(Micros::MAX).is_none());
+        undecided.filter_map(|(id, entry)| Some((*id, entry.other_account(account)?))).collect()
+    }
+
+    /// Records that a read at ONE could have returned transfer `id` before `now`.
+    pub(super) fn mark_visible(&mut self, id: u64, now: Micros) {
+        self.entries.get_mut(&id).expect("the transfer has begun").visible_at.get_or_insert(now - 1);
+    }
+
+    /// Checks the sequence value that `program` read or issued between `since` and `now`.
+    fn check_sequence_value(
+        &mut self,
+        program: Program,
+        number: i64,
+        (since, now): (Micros, Micros),
+    ) -> Verdict {
+        let adds = || {
+            self.entries
+                .values()
+                .filter(|entry| matches!(entry.program, Program::Increment | Program::IncrementByScript))
+        };
+        let max = adds().filter(|entry| entry.must_be_seen(since) != Some(false)).count();
+        let min = adds().filter(|entry| entry.must_be_seen(since) == Some(true)).count();
+        ensure!(
+            (min..=max).contains(&(number as usize)),
+            "the sequence is {number} after {min} to {max} increments"
+        );
+        // A read may return an in-doubt INCR that a later command does not observe (`docs/consistency.md`).
+        let is_in_doubt = |entry: &Entry| {
+            entry.program == Program::Increment
+                && matches!(entry.ended, Some((_, TransactionStatus::InDoubt)))
+        };
+        let has_in_doubt = adds().any(is_in_doubt);
+        let earlier =
+            self.numbers.iter().filter(|&&(at, _, is_issued)| at < since && (is_issued || !has_in_doubt));
+        let (before, is_issued) =
+            (earlier.map(|(_, number, _)| *number).max().unwrap_or(0), program != Program::ReadSequence);
+        ensure!(number >= before + i64::from(is_issued), "the sequence is {number} after {before}");
+        let is_repeated =
+            is_issued && self.numbers.iter().any(|&(_, other, is_issued)| is_issued && other == number);
+        ensure!(!is_repeated, "sequence number {number} was issued twice");
+        self.numbers.push((now, number, is_issued));
+        Ok(())
+    }
+
+    /// Checks the final value of the sequence.
+    pub(super) fn check_final_sequence_value(&mut self, number: i64, now: Micros) -> Verdict {
+        self.check_sequence_value(Program::ReadSequence, number, (now, now))
+    }
+
+    /// Checks a snapshot that was taken at some instant within `time`.
+    pub(super) fn check_snapshot(&self, observed: &Observations, time: (Micros, Micros)) -> Verdict {
+        if !observed.accounts.is_empty() {
+            self.check_accounts(observed, time)?;
+        }
+        if observed.lists.is_empty() { Ok(()) } else { self.check_jobs(observed, time.0) }
+    }
+
+    fn check_accounts(&self, observed: &Observations, (since, now): (Micros, Micros)) -> Verdict {
+        let ledger = |(_, ledger): &(i64, Vec<u64>)| ledger.iter().copied().collect();
+        let ledgers: Vec<BTreeSet<u64>> = observed.accounts.iter().map(ledger).collect();
+        let has = |account: usize, id: &u64| ledgers[account].contains(id);
+        let mut balances = [(0, 0); ACCOUNTS];
+        for (id, entry) in &self.entries {
+            match entry.program {
+                Program::Transfer { from, to, amount, .. } => {
+                    let (expected, is_present) = (entry.must_be_seen(since), [has(from, id), has(to, id)]);
+                    ensure!(
+                        is_present[0] == is_present[1],
+                        "transfer {id} is partially visible: {is_present:?} {entry:?}"
+                    );
+                    ensure!(
+                        expected.is_none_or(|expected| expected == is_present[0]),
+                        "transfer {id} has the wrong visibility: {is_present:?} {entry:?}"
+                    );
+                    for (account, delta) in [(from, -amount), (to, amount)] {
+                        let delta = if is_present[0] { delta } else { 0 };
+                        balances[account].0 += delta;
+                        balances[account].1 += delta;
+                    }
+                }
+                Program::Deposit { account, amount } if entry.started_at <= now => {
+                    let expected = entry.must_be_seen(since);
+                    balances[account].0 += if expected == Some(true) { amount } else { 0 };
+                    balances[account].1 += if expected == Some(false) { 0 } else { amount };
+                }
+                _ => {}
+            }
+        }
+        for (account, ((balance, ledger), (min, max))) in observed.accounts.iter().zip(balances).enumerate() {
+            let repeated = duplicates(ledger.iter().copied());
+            ensure!(repeated.is_empty(), "transfers {repeated:?} occur twice in ledger {account}");
+            ensure!(
+                (min..=max).contains(balance),
+                "account {account} has the balance {balance}, but its ledger and deposits sum to {min} to {max}"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_jobs(&self, observed: &Observations, since: Micros) -> Verdict {
+        let repeated = duplicates(observed.lists.iter().flatten().copied());
+        ensure!(repeated.is_empty(), "jobs {repeated:?} occur twice: {:?}", observed.lists);
+        let all: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
+        for (id, entry) in self.entries.iter().filter(|(_, entry)| entry.program == Program::Push) {
+            let expected = entry.must_be_seen(since);
+            let is_wrong = expected.is_some_and(|expected| expected != all.contains(id));
+            ensure!(!is_wrong, "job {id} has the wrong visibility ({}): {entry:?}", all.contains(id));
+        }
+        Ok(())
+    }
+
+    /// Checks the final state if both sides of a network partition kept serving: no acknowledged element is
+    /// lost, and no transfer is partially applied.
+    pub(super) fn check_nothing_lost(&self, observed: &Observations) -> Verdict {
+        let jobs: BTreeSet<u64> = observed.lists.iter().flatten().copied().collect();
+        for (id, entry) in &self.entries {
+            if let (Program::Transfer { from, to, .. }, false) = (entry.program, observed.accounts.is_empty())
+            {
+                let sets = [from, to].into_iter().filter(|account| super::program::is_set(*account));
+                let is_present: BTreeSet<bool> =
+                    sets.map(|account| observed.accounts[account].1.contains(id)).collect();
+                ensure!(is_present.len() < 2, "transfer {id} was partially applied: {entry:?}");
+                let is_rejected = matches!(entry.ended, Some((_, TransactionStatus::Rejected)));
+                ensure!(
+                    !is_rejected || !is_present.contains(&true),
+                    "transfer {id} was rejected but applied: {entry:?}"
+                );
+            }
+            if !matches!(entry.ended, Some((_, TransactionStatus::Done(_)))) {
+                continue;
+            }
+            match entry.program {
+                Program::Push if !observed.lists.is_empty() => {
+                    ensure!(jobs.contains(id), "job {id} is lost: {entry:?}");
+                }
+                Program::Transfer { from, to, .. } if !observed.accounts.is_empty() => {
+                    // The other accounts use a string as their ledger, which is last-write-wins.
+                    for account in [from, to].into_iter().filter(|account| super::program::is_set(*account)) {
+                        let is_present = observed.accounts[account].1.contains(id);
+                        ensure!(is_present, "transfer {id} is lost from ledger {account}: {entry:?}");
+                    }
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks for lost updates: no transaction overwrote an acknowledged write that it had not read.
+    pub(super) fn check_order(&self) -> Verdict {
+        for (mark, MarkHistory { changes, written }) in self.marks.iter().enumerate() {
+            let all = changes.iter().map(|(_, after)| after).chain(written);
+            for version in all {
+                let skips_version = |(read, after): &&(Version, Version)| read < version && version < after;
+                let lost_update = changes.iter().find(skips_version);
+                ensure!(
+                    lost_update.is_none(),
+                    "lost update: {version:?} of mark {mark} is within {lost_update:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+}
