@@ -3,13 +3,14 @@
 use gyre_storage::{Hlc, KeyRef, Record, Version};
 
 use super::{Harness, LINK, ONE, QUORUM, REQUESTED_AT, unavailable, value, version};
-use crate::coordinator::Tag;
+use crate::coordinator::locks::{LockRequest, WaitPolicy};
+use crate::coordinator::{OpId, Shell, Tag};
 use crate::gossip::StoreHealth;
 use crate::key::KeyBuf;
 use crate::level::Quorums;
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
-use crate::outcome::Outcome;
+use crate::outcome::{Failure, Outcome};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest};
 use crate::transaction::{Intent, Members, Part, TransactionId};
 
@@ -375,4 +376,23 @@ fn a_prepare_can_be_canceled_while_it_waits_for_a_lock_or_for_the_disk() {
     harness.deliver_granted_locks();
     assert!(!harness.responses().iter().any(|reply| matches!(reply, Message::Prepared { .. })));
     harness.assert_clean();
+}
+
+#[test]
+fn a_transaction_that_advances_in_the_lock_queues_outlasts_one_timeout() {
+    let mut harness = Harness::new();
+    let timeout_ms = u64::try_from(harness.core.env.config.timeout.as_millis()).unwrap();
+    let parts = harness.two_writes(&Record::ABSENT);
+    let mut hashes: Vec<u64> = parts.iter().map(|part| part.key().hash64()).collect();
+    hashes.sort_unstable();
+    for &hash in &hashes {
+        harness.shell.lock(hash, OpId::default(), LockRequest::for_rmw(NodeId(1), 0, WaitPolicy::Any));
+    }
+    let tag = harness.commit_all(parts, None);
+    harness.shell.unlock(hashes[0]);
+    harness.deliver_granted_locks();
+    harness.wait(timeout_ms);
+    assert!(harness.is_pending(tag));
+    harness.wait(timeout_ms);
+    assert_eq!(harness.outcome(tag), Outcome::Failed(Failure::NoPrimary));
 }

@@ -173,6 +173,9 @@ pub(crate) struct CommitOp {
     repairs: BTreeMap<NodeId, Repairs>,
     /// A large transaction may run until this time, regardless of the request timeout.
     allowed_until: MonoMicros,
+    /// Whether the first timeout is forgiven, because the transaction was advancing in the lock queues. `None` until
+    /// it is granted a lock that it has waited for, or times out.
+    may_extend: Option<bool>,
     is_finished: bool,
 }
 
@@ -194,6 +197,7 @@ impl CommitOp {
             learned: Arc::default(),
             repairs: BTreeMap::new(),
             allowed_until: MonoMicros::default(),
+            may_extend: None,
             is_finished: false,
         }
     }
@@ -369,6 +373,7 @@ impl Operation for CommitOp {
         let action = match (self.phase, &response.content) {
             (Phase::Locking, Content::Locked) => {
                 self.locks.on_granted();
+                self.may_extend.get_or_insert(true);
                 self.lock(cx)
             }
             (Phase::Validating(index), content) if is_local && response.round == VALIDATING => {
@@ -410,7 +415,8 @@ impl Operation for CommitOp {
             return Action::Remove;
         }
         cx.deadline = cx.env.timers.requests.start(cx.now.mono, cx.op);
-        if cx.now.mono < self.allowed_until {
+        let is_extended = self.may_extend.replace(false) == Some(true) && self.may_cancel();
+        if is_extended || cx.now.mono < self.allowed_until {
             return Action::Wait;
         }
         let action = if self.may_cancel() { Action::fail(Failure::NoPrimary) } else { self.time_out() };
