@@ -4,7 +4,8 @@
 //!    live one. It requests digests from as many others as the level needs.
 //! 2. If a quorum agrees, that record is the result.
 //! 3. Otherwise the coordinator fetches and merges the differing records. Large records under frequent writes
-//!    almost always differ briefly, so their digests are first compared a few more times.
+//!    almost always differ briefly, so their digests are first compared a few more times. A counter or
+//!    collection may need a [second read](recheck) of the replicas that were read first.
 //! 4. It sends each replica the rows that it lacks, and replies once a quorum has them.
 //!
 //! A read therefore returns a record that a quorum is known to hold, or to have replaced with a newer one.
@@ -15,6 +16,7 @@
 //! Read-modify-writes use the same read round.
 
 mod digest_retry;
+mod recheck;
 mod repair;
 
 use gyre_storage::{KeyRef, Record};
@@ -165,6 +167,10 @@ pub(crate) struct ReadRound {
     /// The mask of the replicas contacted after the start, because others were slow or failed.
     contacted_late: u8,
     digest_retries: DigestRetries,
+    /// The bit of the replica, if any, that was asked for its record after all other records had arrived.
+    read_last: u8,
+    /// The merge of the records, while some replicas are [read again](recheck).
+    first_merge: Option<Record>,
     /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
     is_too_large: bool,
     /// A replica could not answer, because a transaction on the key is in doubt.
@@ -196,6 +202,8 @@ impl ReadRound {
             started: cx.now.mono,
             contacted_late: 0,
             digest_retries: DigestRetries::default(),
+            read_last: 0,
+            first_merge: None,
             is_too_large: false,
             is_in_doubt: false,
         }
@@ -354,7 +362,8 @@ impl ReadRound {
             if self.differ_outside_projection() {
                 return Some(Err(Failure::LargeCollection));
             }
-            self.begin_repair(cx);
+            let Some(merged) = self.merge(cx) else { return self.advance(cx) };
+            self.begin_repair(cx, merged);
         }
         self.advance_repair(cx)
     }
@@ -414,6 +423,7 @@ impl ReadRound {
         let first = self.replies.iter().find_map(ReplicaReply::record).cloned();
         cx.env.statistics.digest_mismatches += u64::from(first.is_some());
         self.phase = ReadPhase::Resolve;
+        let requested_before = self.mask(|reply| matches!(reply, ReplicaReply::RecordRequested));
         for index in 0..self.replicas.len() {
             let Some(&ReplicaReply::Digest(digest)) = self.replies.get(index) else { continue };
             // The digest of a collection omits element tombstones, which the merge needs.
@@ -425,6 +435,10 @@ impl ReadRound {
                 }
                 None => self.request_record(cx, index),
             }
+        }
+        let requested = self.mask(|reply| matches!(reply, ReplicaReply::RecordRequested));
+        if requested_before == 0 && requested.is_power_of_two() {
+            self.read_last = requested;
         }
         self.mask(|reply| reply.record().is_some() || reply.is_pending()) != 0
     }

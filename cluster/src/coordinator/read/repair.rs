@@ -1,4 +1,4 @@
-//! Blocking read repair: merges the records of replicas that disagree, and stores the result on a quorum.
+//! Blocking read repair: stores the merged record on a quorum before the read returns it.
 
 use gyre_storage::{Cell, KeyRef, Record, RecordBuilder, repeated_name_bytes};
 
@@ -12,11 +12,9 @@ use crate::outcome::Failure;
 use crate::ring::bit;
 
 impl ReadRound {
-    /// Merges the fetched records and sends each replica the rows that it lacks.
-    pub(super) fn begin_repair(&mut self, cx: &mut Context<'_>) {
+    /// Sends each replica the rows of `merged` that it lacks.
+    pub(super) fn begin_repair(&mut self, cx: &mut Context<'_>, merged: Record) {
         let replicas = self.replicas;
-        let merged = self.replies.iter().filter_map(ReplicaReply::record);
-        let merged = merged.fold(Record::ABSENT, |all, one| all.merge(one));
         let in_preference_list =
             self.replies.iter().enumerate().filter(|&(index, _)| !replicas.is_extra_hint_holder(index));
         let stored = in_preference_list.filter_map(|(_, reply)| reply.record());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ALL, Harness, LINK, ONE, QUORUM, timeout, unavailable, value, version};
+use super::{ALL, Harness, LINK, ONE, QUORUM, counter, timeout, unavailable, value, version};
 use crate::message::{Message, Reason, RequestId};
 use crate::node::NodeId;
 use crate::outcome::{Outcome, ReplicaState};
@@ -133,8 +133,8 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     let mut harness = Harness::new();
     harness.shell.record = Some(missed_both);
     let tag = harness.read(ALL);
-    // Digests, records, repairs.
-    for _ in 0..3 {
+    // Digests, records, second reads, repairs.
+    for _ in 0..4 {
         for (node, record) in [(2, &current), (3, &missed_removal)] {
             if !harness.requests(node).is_empty() {
                 harness.serve(node, record);
@@ -373,4 +373,43 @@ fn non_replica_coordinators_spread_their_reads_over_all_replicas() {
         *read_from.entry(harness.shell.sent[0].to).or_insert(0) += 1;
     }
     assert!(read_from.len() == 3 && read_from.values().all(|reads| *reads >= 6), "{read_from:?}");
+}
+
+/// Reads at QUORUM while the local record changes from `before` to `after`, and the other replica has `lagging`.
+fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcome {
+    let mut harness = Harness::new();
+    harness.shell.record = Some(before);
+    let tag = harness.read(QUORUM);
+    let other = harness.shell.sent[0].to.0;
+    harness.shell.record = Some(after);
+    for _digest_record_and_repair in 0..3 {
+        harness.serve(other, lagging);
+    }
+    harness.outcome(tag)
+}
+
+#[test]
+fn a_read_does_not_return_an_increment_without_its_base() {
+    let (old, new) = (counter(7, 2, version(1), 2), counter(7, 4, version(3), 1));
+    let (before, lagging) = (value(1, b"55").merge(&old), value(1, b"55").merge(&new));
+    for register in [value(3, b"58"), value(5, b"60")] {
+        let after = register.merge(&new);
+        assert_eq!(read_during_writes(before.clone(), after.clone(), &lagging), Outcome::Record(after));
+    }
+}
+
+#[test]
+fn a_read_does_not_return_an_element_without_those_written_before_it() {
+    let fields = |numbers: &[u8]| {
+        numbers.iter().fold(Record::ABSENT, |all, &number| {
+            let mut patch = Patch::default();
+            patch.put(ElementId { kind: ElementKind::Hash, raw: number.into() }, &[number], b"value");
+            let (key, patch, version) = (KeyRef::new(0, b"k"), patch.into_bytes(), version(number.into()));
+            let row = Row { key, cell: Cell::Patch, version, expiry: None, body: Body::Value(&patch) };
+            all.merge(&Record::from_row(&row))
+        })
+    };
+    // Field 5 is left out, because field 4 is missing.
+    let outcome = read_during_writes(fields(&[1]), fields(&[1, 2, 3, 5]), &fields(&[1, 3]));
+    assert_eq!(outcome, Outcome::Record(fields(&[1, 2, 3])));
 }
