@@ -30,7 +30,7 @@ WITH_ROCKSDB = ROCKSDB_LIB_DIR="$$(scripts/rocksdb.sh)"; export ROCKSDB_LIB_DIR 
 # Tests with real processes run the program that users run.
 BLACKBOX = $(WITH_ROCKSDB) GYRE_BINARY="$(GYRE)" cargo test --workspace
 
-.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate fuzz blackbox faults compat seeing upgrade redis-suite jobs jobs-long commands bench static package package-check clean
+.PHONY: help deps build run test quick nightly check lint lint-pure unit simulate fuzz blackbox faults compat monitoring upgrade redis-suite jobs jobs-long commands bench static package package-check clean
 
 help: ## what there is to make
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -51,12 +51,12 @@ quick: deps lint-pure ## a minute and a half: format, lints and tests of the pur
 	cargo run -q -p gyre-simulation --bin simulate -- --seeds 100
 
 nightly: ENTRIES = 3
-nightly: test seeing package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
+nightly: test monitoring package-check ## what takes too long for every change: all deliberate bugs, purging at length, long storms
 	$(WITH_ROCKSDB) cargo test --workspace --test seeds --test mutations --test transition --test commit -- --ignored
 	$(BLACKBOX) --test blackbox --test faults -- --ignored --test-threads 1
 	python3 compat/differential.py --binary $(GYRE) --seed new --rounds 5000
 	python3 compat/hostile.py --binary $(GYRE) --long
-	tests/models/changes.py
+	tests/models/rmw.py
 	tests/mutants.py
 	fuzz/run.sh 30
 
@@ -106,15 +106,15 @@ compat: build ## the same replies as redis-server; existing Redis clients agains
 	python3 compat/dumps.py --binary $(GYRE) --redis redis-server $$(scripts/newer-references.sh | sed 's/^/--redis /')
 	python3 compat/suite.py --binary $(GYRE) --quick
 	python3 compat/run.py --binary $(GYRE) --entries $(ENTRIES)
-	python3 compat/moving.py --binary $(GYRE)
-	python3 compat/copies.py --binary $(GYRE)
-	python3 compat/secure.py --binary $(GYRE)
+	python3 compat/rebalancing.py --binary $(GYRE)
+	python3 compat/client_cache.py --binary $(GYRE)
+	python3 compat/tls.py --binary $(GYRE)
 	python3 compat/rotation.py --binary $(GYRE)
 	python3 compat/web.py --binary $(GYRE)
 
-seeing: build ## the page in Chromium, `gyre top` in a terminal, contrib/ with promtool and Prometheus
+monitoring: build ## the page in Chromium, `gyre top` in a terminal, contrib/ with promtool and Prometheus
 	scripts/install-deps.sh chromium:chromium promtool:prometheus
-	python3 compat/seeing.py --binary $(GYRE)
+	python3 compat/monitoring.py --binary $(GYRE)
 
 upgrade: build ## from the last release to this build, node after node, under load (RELEASED=version for another)
 	old="$$(scripts/released.sh $(RELEASED))"; python3 compat/upgrade.py --old "$$old" --binary $(GYRE)

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Writes docs/compatibility.md: every command of Redis 7.2, and whether Gyre has it.
+"""Generates docs/compatibility.md, which lists every command of Redis 7.2 and whether Gyre supports it.
 
-Both servers are asked with COMMAND. Reasons and differences stand in commands.txt. It is an error if a command is missing
-without a reason, and if a line there is about a command that does not exist, or that has come or gone since.
+The lists come from each server's COMMAND reply, and the notes from commands.txt. The script fails if an unsupported command has no
+note, or if a note is about an unknown command or is in the wrong section.
 """
 
 import argparse
@@ -16,7 +16,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from harness.resp import Resp  # noqa: E402
-from harness.servers import GyreCluster, KeptRedis  # noqa: E402
+from harness.servers import GyreCluster, DurableRedis  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOTES = os.path.join(ROOT, "compat", "commands.txt")
@@ -29,34 +29,35 @@ TITLES = {
     "generic": "Keys", "pubsub": "Pub/sub", "transactions": "Transactions",
     "scripting": "Scripts and functions", "connection": "Connection", "server": "Server", "cluster": "Cluster",
 }  # fmt: skip
-"""Redis's groups in the order of the page."""
+"""The section title for each of Redis's command groups, in page order."""
 
 
 def main():
-    """Writes the page, or compares it; 1 if the table of notes is wrong or the page is not as it should be."""
+    """Writes or checks the page. Returns 1 if commands.txt has errors, or if `--check` finds the page out of date."""
     options = parse_arguments()
-    with KeptRedis(options.redis or newest_redis()) as redis:
-        theirs = {name: entry for name, entry in ask(redis.addresses[0]).items() if since(entry) <= VERSION}
-    if VERSION not in map(since, theirs.values()):
-        sys.exit("this Redis is older than 7.2: name another one with --redis")
+    with DurableRedis(options.redis or reference_redis()) as redis:
+        redis_commands = {name: entry for name, entry in query_commands(redis.addresses[0]).items() if since(entry) <= VERSION}
+    if VERSION not in map(since, redis_commands.values()):
+        sys.exit("this Redis is older than 7.2: specify a newer one with --redis")
     with GyreCluster(options.binary, nodes=1) as gyre:
-        ours = ask(gyre.addresses[0])
-    notes, mistakes = read_notes(theirs, ours)
-    for name, entry in theirs.items():
+        gyre_commands = query_commands(gyre.addresses[0])
+    notes, errors = read_notes(redis_commands, gyre_commands)
+    for name, entry in redis_commands.items():
         note = notes.get(name, "")
-        if name not in ours and not note:
-            mistakes.append(f"{name} is missing: say why")
-        elif name in ours:
-            gone = options_of(entry) - options_of(ours[name])
-            mistakes += [f"{name} has no {option}: say so" for option in sorted(gone) if f"`{option}`" not in note]
-    if mistakes:
-        print(*(f"{os.path.relpath(NOTES, ROOT)}: {mistake}" for mistake in mistakes), sep="\n")
+        if name not in gyre_commands and not note:
+            errors.append(f"{name} is not supported: add a note with the reason")
+        elif name in gyre_commands:
+            missing_options = options_of(entry) - options_of(gyre_commands[name])
+            undocumented = [option for option in sorted(missing_options) if f"`{option}`" not in note]
+            errors += [f"{name} does not support {option}: mention that in its note" for option in undocumented]
+    if errors:
+        print(*(f"{os.path.relpath(NOTES, ROOT)}: {error}" for error in errors), sep="\n")
         return 1
-    text = render(theirs, ours, notes)
+    text = render(redis_commands, gyre_commands, notes)
     if options.check:
         with open(PAGE) as file:
             is_same = file.read() == text
-        print(f"{os.path.relpath(PAGE, ROOT)} " + ("is up to date" if is_same else "is old: run compat/commands.py"))
+        print(f"{os.path.relpath(PAGE, ROOT)} " + ("is up to date" if is_same else "is out of date: run compat/commands.py"))
         return 0 if is_same else 1
     with open(PAGE, "w") as file:
         file.write(text)
@@ -64,87 +65,87 @@ def main():
 
 
 def parse_arguments():
-    """The options of the command line."""
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--binary", default=default, help="gyre binary to ask (default: %(default)s)")
-    parser.add_argument("--redis", help="redis-server 7.2 to ask (default: that of scripts/newer-references.sh)")
-    parser.add_argument("--check", action="store_true", help="write nothing: is the page up to date?")
+    parser.add_argument("--binary", default=default, help="gyre binary to query (default: %(default)s)")
+    parser.add_argument("--redis", help="redis-server 7.2 to query (default: from scripts/newer-references.sh)")
+    parser.add_argument("--check", action="store_true", help="only check that the page is up to date")
     return parser.parse_args()
 
 
-def newest_redis():
-    """The redis-server 7.2 that replies are compared with."""
+def reference_redis():
+    """Returns the path of the reference redis-server 7.2, or else the one on the PATH."""
     script = os.path.join(ROOT, "scripts", "newer-references.sh")
     found = subprocess.run([script], stdout=subprocess.PIPE, text=True, check=True).stdout.split()
     return next((path for path in found if path.endswith("redis-server")), "redis-server")
 
 
-def ask(address):
-    """The commands of a server, and the subcommands of containers, as `COMMAND DOCS` has them; with the `flags` of `COMMAND`."""
+def query_commands(address):
+    """Returns a server's `COMMAND DOCS` entries by name, with the `flags` from `COMMAND`. Containers are replaced by their subcommands."""
     with Resp(address) as server:
-        docs, infos = paired(server.call("COMMAND", "DOCS")), server.call("COMMAND")
+        docs, infos = to_dict(server.call("COMMAND", "DOCS")), server.call("COMMAND")
     flags = {info[0]: info[2] for info in infos}
     found = {}
     for name, entry in docs.items():
-        entry = paired(entry)
-        subcommands = {key: paired(each) for key, each in paired(entry.get(b"subcommands", [])).items()}
+        entry = to_dict(entry)
+        subcommands = {key: to_dict(each) for key, each in to_dict(entry.get(b"subcommands", [])).items()}
         for key, each in (subcommands or {name: entry}).items():
             found[key.decode()] = {**each, b"flags": flags.get(key, [])}
     return found
 
 
-def paired(flat):
-    """A map that came as a list."""
+def to_dict(flat):
+    """Converts a flat list of keys and values to a dict."""
     return dict(zip(flat[::2], flat[1::2]))
 
 
 def options_of(entry):
-    """The words that a command takes beside its values: no signs, as the `*` of XADD."""
+    """Returns the keyword options of a command, without symbols such as the `*` of XADD."""
     found, arguments = set(), list(entry.get(b"arguments", []))
     while arguments:
-        argument = paired(arguments.pop())
+        argument = to_dict(arguments.pop())
         found |= {argument[b"token"].decode()} if b"token" in argument else set()
         arguments += argument.get(b"arguments", [])
     return {option for option in found if option[:1].isalpha()}
 
 
 def since(entry):
-    """The version that brought a command: (7, 2)."""
+    """Returns the Redis version that introduced a command, such as `(7, 2)`."""
     return tuple(int(part) for part in entry[b"since"].split(b".")[:2])
 
 
-def read_notes(theirs, ours):
-    """The note of each command that has one, and what is wrong with the table."""
-    notes, mistakes, later = {}, [], []
+def read_notes(redis_commands, gyre_commands):
+    """Returns the notes by command name, and a list of the errors in commands.txt."""
+    notes, errors, group_notes = {}, [], []
     for section, pattern, note in read_lines():
         if pattern.startswith("@"):
-            later.append((pattern[1:], note))
+            group_notes.append((pattern[1:], note))
             continue
-        names = fnmatch.filter(theirs, pattern)
+        names = fnmatch.filter(redis_commands, pattern)
         if not names:
-            mistakes.append(f"Redis has no {pattern}")
+            errors.append(f"no Redis command matches {pattern}")
         for name in names:
-            is_missing = name not in ours
+            is_missing = name not in gyre_commands
             if name.endswith("|help") and "*" in pattern and not is_missing:
                 continue
             if name in notes:
-                mistakes.append(f"{name} has two lines")
+                errors.append(f"{name} is listed twice")
             elif is_missing != (section == MISSING):
-                mistakes.append(f"{name} is {'missing' if is_missing else 'there'}, and stands under [{section}]")
+                errors.append(f"{name} is {'unsupported' if is_missing else 'supported'}, but is listed under [{section}]")
             else:
                 notes[name] = note
-    for group, note in later:
-        members = [name for name, entry in theirs.items() if belongs(group, entry)]
-        members = [name for name in members if name not in ours and name not in notes]
+    for group, note in group_notes:
+        members = [name for name, entry in redis_commands.items() if belongs(group, entry)]
+        members = [name for name in members if name not in gyre_commands and name not in notes]
         notes.update(dict.fromkeys(members, note))
         if not members:
-            mistakes.append(f"nothing of @{group} is missing")
-    return notes, mistakes
+            errors.append(f"@{group} matches no unsupported command")
+    return notes, errors
 
 
 def read_lines():
-    """Section, name or pattern, and note: one for each name in the table."""
+    """Yields `(section, name or pattern, note)` for each name in commands.txt."""
     section = None
     with open(NOTES) as file:
         for line in file.read().splitlines():
@@ -156,51 +157,52 @@ def read_lines():
 
 
 def belongs(group, entry):
-    """Whether a command is of the group, or has the flag."""
+    """Whether `group` is the command's group or one of its flags."""
     return group.encode() == entry[b"group"] or group in entry[b"flags"]
 
 
-def render(theirs, ours, notes):
-    """The page."""
-    unknown = {entry[b"group"].decode() for entry in theirs.values()} - TITLES.keys()
+def render(redis_commands, gyre_commands, notes):
+    """Returns the page as Markdown."""
+    unknown = {entry[b"group"].decode() for entry in redis_commands.values()} - TITLES.keys()
     if unknown:
         raise ValueError(f"groups without a title: {unknown}")
-    missing = [name for name in theirs if name not in ours]
+    missing = [name for name in redis_commands if name not in gyre_commands]
     summary = (
-        f"Redis 7.2 has {len(theirs)} commands, counting each subcommand separately. Gyre supports {len(theirs) - len(missing)} of them, "
+        f"Redis 7.2 has {len(redis_commands)} commands, counting each subcommand separately. "
+        f"Gyre supports {len(redis_commands) - len(missing)} of them, "
         f"with all options unless noted here. The other {len(missing)} are listed with the reason for their omission. "
         "[Commands](commands.md) describes the differences that apply to all commands, and Gyre's own commands. This page is "
         "generated by `compat/commands.py`, which queries both servers."
     )
     lines = ["# Redis compatibility", "", *textwrap.wrap(summary, 120, break_on_hyphens=False)]
     for group, title in TITLES.items():
-        names = sorted(name for name, entry in theirs.items() if entry[b"group"].decode() == group)
-        lines += ["", f"## {title}", "", *section_of(names, ours, notes)]
+        names = sorted(name for name, entry in redis_commands.items() if entry[b"group"].decode() == group)
+        lines += ["", f"## {title}", "", *render_section(names, gyre_commands, notes)]
     return "\n".join(lines) + "\n"
 
 
-def section_of(names, ours, notes):
-    """The lines of one group: what is the same in a sentence, everything else in a table."""
-    same = [name for name in names if name in ours and name not in notes]
+def render_section(names, gyre_commands, notes):
+    """Returns the lines for one group: a sentence that lists the commands without notes, and a table of the others."""
+    same = [name for name in names if name in gyre_commands and name not in notes]
     rows = {}
     for name in names:
         if name in notes:
-            rows.setdefault((name not in ours, notes[name]), []).append(name)
-    lines = [f"Same as in Redis: {listed(same)}."] if same else []
+            rows.setdefault((name not in gyre_commands, notes[name]), []).append(name)
+    lines = [f"Same as in Redis: {format_names(same)}."] if same else []
     if rows:
         lines += [""] if same else []
         lines += ["| command | supported | notes |", "|---|---|---|"]
-        lines += [row(is_missing, note, found) for (is_missing, note), found in sorted(rows.items(), key=lambda r: r[0][0])]
+        lines += [render_row(is_missing, note, found) for (is_missing, note), found in sorted(rows.items(), key=lambda r: r[0][0])]
     return lines
 
 
-def row(is_missing, note, names):
-    """A row of the table."""
-    return f"| {listed(names)} | {'no' if is_missing else 'yes'} | {note} |"
+def render_row(is_missing, note, names):
+    """Formats one table row."""
+    return f"| {format_names(names)} | {'no' if is_missing else 'yes'} | {note} |"
 
 
-def listed(names):
-    """Names as users write them."""
+def format_names(names):
+    """Formats command names as users type them, such as `CLIENT KILL`."""
     return ", ".join(f"`{name.replace('|', ' ').upper()}`" for name in names)
 
 

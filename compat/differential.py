@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Sends the same commands to Gyre and to real Redis and compares the replies byte for byte.
+"""Sends the same commands to Gyre and to real Redis, and compares the replies byte for byte.
 
-First every case of differential.txt, then rounds of random commands, every third on the lives of one key.
-A difference is cut down to the fewest commands that show it, and printed as a line for differential.txt.
-What may differ stands in harness/allowed.py.
+It runs every case in differential.txt, then every command with a wrong number of arguments, then rounds of random commands. Every
+third round repeatedly creates and deletes one key. A difference is shrunk to the fewest commands that reproduce it, and printed as a
+line for differential.txt. harness/allowed.py lists the accepted differences.
 """
 
 import argparse
@@ -18,141 +18,141 @@ import time
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from harness.allowed import differs_since, is_allowed, is_newer  # noqa: E402
-from harness.lives import EXPIRED_SECONDS, EXPIRING, lives  # noqa: E402
-from harness.random_commands import KEYS, command, draw_family  # noqa: E402
-from harness.resp import Wire  # noqa: E402
+from harness.allowed import is_parsed_differently_after_7_0, is_allowed, is_valkey_difference  # noqa: E402
+from harness.key_lifecycle import EXPIRE_AND_RUN, EXPIRY_WAIT_SECONDS, lifecycle_commands  # noqa: E402
+from harness.random_commands import KEYS, choose_templates, random_command  # noqa: E402
+from harness.resp import RawResp  # noqa: E402
 from harness.servers import GyreCluster, RedisReference  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CASES = os.path.join(ROOT, "compat", "differential.txt")
-COMMANDS_A_ROUND = 60
-# After each round every key is looked at in every database that is used.
-LOOKS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
+COMMANDS_PER_ROUND = 60
+# After each round, these commands read every key in each of `DATABASES`.
+READS = [(b"TYPE",), (b"GET",), (b"OBJECT", b"ENCODING"), (b"PEXPIRETIME",), (b"HGETALL",), (b"SMEMBERS",)]
 DATABASES = [b"0", b"1", b"2"]
 
 
 def main():
-    """Runs the cases and the random rounds; the exit status of the run."""
+    """Runs all checks, and returns the exit status."""
     options = parse_arguments()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that servers are ended then too
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
     print(f"seed {options.seed}", flush=True)
     with GyreCluster(options.binary, nodes=options.nodes) as gyre, RedisReference(options.redis, 0) as redis:
-        pair = Pair(redis.plain, gyre.addresses[0])
-        found = check_cases(pair) + check_arity(pair) + check_random(pair, options)
-    for text in found:
+        pair = ServerPair(redis.standalone, gyre.addresses[0])
+        differences = check_cases(pair) + check_arity(pair) + check_random(pair, options)
+    for text in differences:
         print(text)
-    print(f"{len(found)} differences")
-    return 1 if found else 0
+    print(f"{len(differences)} differences")
+    return 1 if differences else 0
 
 
 def parse_arguments():
-    """The options of the command line."""
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
     parser.add_argument("--redis", default="redis-server", help="redis-server binary (default: %(default)s)")
-    parser.add_argument("--nodes", type=int, default=1, help="nodes of the cluster (default: %(default)s)")
-    parser.add_argument("--seed", default="1", help="what the commands are drawn from; `new` draws one (default: 1)")
+    parser.add_argument("--nodes", type=int, default=1, help="number of Gyre nodes (default: %(default)s)")
+    parser.add_argument("--seed", default="1", help="seed for the random commands, or `new` for a random seed (default: 1)")
     parser.add_argument("--rounds", type=int, default=225, help="rounds of random commands (default: %(default)s)")
-    parser.add_argument("--find", type=int, default=1, help="differences after which to stop (default: %(default)s)")
+    parser.add_argument("--find", type=int, default=1, help="stop after this many differences (default: %(default)s)")
     options = parser.parse_args()
     options.seed = random.randrange(1 << 32) if options.seed == "new" else int(options.seed)
     return options
 
 
-class Pair:
-    """Connections to both servers, which get the same commands."""
+class ServerPair:
+    """Connections to Redis and Gyre, which receive the same commands."""
 
     def __init__(self, redis, gyre):
-        self.redis, self.gyre = Wire(redis), Wire(gyre)
-        self.is_newer = b"redis_version:7.0" not in self.redis.ask([[b"INFO", b"server"]])[0]
+        self.redis, self.gyre = RawResp(redis), RawResp(gyre)
+        self.is_newer_than_7_0 = b"redis_version:7.0" not in self.redis.pipeline([[b"INFO", b"server"]])[0]
 
     def difference(self, commands, protocol):
-        """Runs `commands` on empty databases; the first that is answered differently, with both replies, or `None`."""
+        """Runs `commands` on empty databases. Returns the first difference as `(index, Redis's reply, Gyre's reply)`, or `None`."""
         commands = [[b"HELLO", protocol], [b"SELECT", b"0"], [b"FLUSHALL"], *commands]
-        replies = zip(commands, ask(self.redis, commands), ask(self.gyre, commands), strict=True)
+        replies = zip(commands, send_commands(self.redis, commands), send_commands(self.gyre, commands), strict=True)
         for index, (sent, expected, got) in enumerate(replies):
             if index == 0 or expected == got or is_allowed(sent, expected, got):
                 continue
-            if not (self.is_newer and is_newer(sent, expected, got)):
+            if not (self.is_newer_than_7_0 and is_valkey_difference(sent, expected, got)):
                 return index - 3, expected, got
         return None
 
 
-def ask(server, commands):
-    """The replies to `commands`. These go in one pipeline, but for where a key is to expire first."""
+def send_commands(server, commands):
+    """Returns the replies to `commands`. They are pipelined, with a pause wherever a key must expire before the next command."""
     replies = []
-    for end, words in enumerate(commands, 1):
-        if words[: len(EXPIRING)] == EXPIRING:
-            replies += server.ask(commands[len(replies) : end])
-            time.sleep(EXPIRED_SECONDS)
-    return replies + server.ask(commands[len(replies) :])
+    for end, args in enumerate(commands, 1):
+        if args[: len(EXPIRE_AND_RUN)] == EXPIRE_AND_RUN:
+            replies += server.pipeline(commands[len(replies) : end])
+            time.sleep(EXPIRY_WAIT_SECONDS)
+    return replies + server.pipeline(commands[len(replies) :])
 
 
 def check_cases(pair):
-    """Every case of the table, in both protocols."""
-    found = []
+    """Runs every case of differential.txt in RESP2 and RESP3. Returns the differences."""
+    differences = []
     with open(CASES) as file:
         lines = [line.strip() for line in file if line.strip() and not line.startswith("#")]
     for line in lines:
         for protocol in (b"2", b"3"):
             difference = pair.difference(parse(line), protocol)
             if difference:
-                found.append(describe(parse(line), protocol, difference))
+                differences.append(describe(parse(line), protocol, difference))
     print(f"{len(lines)} cases", flush=True)
-    return found
+    return differences
 
 
 def check_arity(pair):
-    """Every command that both have, with an argument too few and one too many."""
-    names = re.findall(rb"^[a-z|-]+(?=\r$)", pair.gyre.ask([[b"COMMAND", b"LIST"]])[0], re.MULTILINE)
-    rows = pair.redis.ask([[b"COMMAND", b"INFO", name] for name in names])
-    found = []
+    """Sends every command that both servers support with one argument too few and one too many. Returns the differences."""
+    names = re.findall(rb"^[a-z|-]+(?=\r$)", pair.gyre.pipeline([[b"COMMAND", b"LIST"]])[0], re.MULTILINE)
+    rows = pair.redis.pipeline([[b"COMMAND", b"INFO", name] for name in names])
+    differences = []
     for name, row in zip(names, rows, strict=True):
         arity = re.match(rb"\*1\r\n\*\d+\r\n\$\d+\r\n.*\r\n:(-?\d+)", row)
-        words = name.split(b"|")
-        for count in wrong_counts(int(arity[1]), len(words)) if arity else []:
-            commands = [words + [b"x"] * (count - len(words))]
+        args = name.split(b"|")
+        for count in wrong_counts(int(arity[1]), len(args)) if arity else []:
+            commands = [args + [b"x"] * (count - len(args))]
             difference = pair.difference(commands, b"2")
             if difference:
-                found.append(describe(commands, b"2", difference))
+                differences.append(describe(commands, b"2", difference))
     print(f"{len(names)} commands with wrong numbers of arguments", flush=True)
-    return found
+    return differences
 
 
-def wrong_counts(arity, least):
-    """Numbers of arguments, from `least` on, that a command of this arity refuses."""
-    return [count for count in (abs(arity) - 1, arity + 1) if count >= least and (arity > 0 or count < -arity)]
+def wrong_counts(arity, minimum):
+    """The argument counts, of at least `minimum`, that are just outside what a command of this arity accepts."""
+    return [count for count in (abs(arity) - 1, arity + 1) if count >= minimum and (arity > 0 or count < -arity)]
 
 
 def check_random(pair, options):
-    """Random rounds; what differs, each kind once."""
+    """Runs rounds of random commands. Returns one difference of each kind."""
     rng = random.Random(options.seed)
-    found, rounds = {}, 0
-    while rounds < options.rounds and len(found) < options.find:
+    differences, rounds = {}, 0
+    while rounds < options.rounds and len(differences) < options.find:
         rounds += 1
         protocol = rng.choice([b"2", b"3"])
-        commands = lives(rng, COMMANDS_A_ROUND) if rounds % 3 == 0 else any_commands(rng, pair)
+        commands = lifecycle_commands(rng, COMMANDS_PER_ROUND) if rounds % 3 == 0 else random_round(rng, pair)
         difference = pair.difference(commands, protocol)
         if difference:
             kind = (commands[difference[0]][0].upper(), difference[1][:40])
-            fewer = shrink(pair, commands, protocol)
-            again = pair.difference(fewer, protocol)
-            text = describe(fewer, protocol, again) if again else describe(commands, protocol, difference)
-            found.setdefault(kind, text if again else f"{text}\n    but not when it was sent again")
+            shrunk = shrink(pair, commands, protocol)
+            reproduced = pair.difference(shrunk, protocol)
+            text = describe(shrunk, protocol, reproduced) if reproduced else describe(commands, protocol, difference)
+            differences.setdefault(kind, text if reproduced else f"{text}\n    (not reproduced on a second attempt)")
     print(f"{rounds} rounds of random commands", flush=True)
-    return list(found.values())
+    return list(differences.values())
 
 
-def any_commands(rng, pair):
-    """A round of commands on all keys, and the looks at these."""
-    forms = draw_family(rng)
-    commands = [command(rng, forms) for _ in range(COMMANDS_A_ROUND)]
-    if pair.is_newer:
-        commands = [words for words in commands if not differs_since(words)]
+def random_round(rng, pair):
+    """Returns one round of random commands, followed by reads of all keys."""
+    templates = choose_templates(rng)
+    commands = [random_command(rng, templates) for _ in range(COMMANDS_PER_ROUND)]
+    if pair.is_newer_than_7_0:
+        commands = [args for args in commands if not is_parsed_differently_after_7_0(args)]
     for db in DATABASES:
-        commands += [[b"SELECT", db], *([*look, key] for key in KEYS for look in LOOKS)]
+        commands += [[b"SELECT", db], *([*read, key] for key in KEYS for read in READS)]
         commands += [[b"SORT", key, b"ALPHA"] for key in KEYS]
         commands += [[b"XRANGE", key, b"-", b"+"] for key in KEYS]
         commands += [[b"XINFO", name, key] for key in KEYS for name in (b"STREAM", b"GROUPS")]
@@ -161,34 +161,34 @@ def any_commands(rng, pair):
 
 
 def shrink(pair, commands, protocol):
-    """The fewest of `commands` that are still answered differently: leaves out what can be left out, from behind."""
-    at = len(commands)
-    while at > 0:
+    """Removes commands, from last to first, as long as the rest still reproduce a difference."""
+    index = len(commands)
+    while index > 0:
         difference = pair.difference(commands, protocol)
-        at = min(at - 1, difference[0]) if difference else at - 1
+        index = min(index - 1, difference[0]) if difference else index - 1
         commands = commands[: difference[0] + 1] if difference else commands
-        fewer = commands[:at] + commands[at + 1 :]
-        if pair.difference(fewer, protocol):
-            commands = fewer
+        shrunk = commands[:index] + commands[index + 1 :]
+        if pair.difference(shrunk, protocol):
+            commands = shrunk
     return commands
 
 
 def describe(commands, protocol, difference):
-    """A difference as a line for the table, and both replies."""
+    """Formats a difference as a line for differential.txt, followed by both replies."""
     index, expected, got = difference
     line = " ; ".join(" ".join(map(quote, each)) for each in commands[: index + 1])
     return f"{line}\n    RESP{protocol.decode()}, Redis: {expected[:300]!r}\n           Gyre:  {got[:300]!r}"
 
 
 def quote(argument):
-    """An argument as `parse` reads it."""
+    """Quotes an argument in the syntax that `parse` reads."""
     if re.fullmatch(rb'[^\x00-\x20"\\;\x7f-\xff]+', argument):
         return argument.decode()
     return '"' + repr(argument + b"'")[2:-2].replace('"', '\\"') + '"'
 
 
 def parse(line):
-    """The commands of a line: words, or texts in double quotes with escapes, separated by `;`."""
+    """Parses a line of differential.txt. Commands are separated by `;`, and arguments are bare or double-quoted with escapes."""
     commands = [[]]
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
         if word == ";":

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""All keys of a real Redis come over to Gyre and go back, by every way there is, and are the same afterwards.
+"""Migrates all keys between real Redis and Gyre by every supported method, and checks that they are unchanged.
 
-The ways: `gyre import` from the running server, from its dump file and from its append-only file; `gyre export`, which the server loads;
-`DUMP` with `RESTORE` in both directions; the server's own `MIGRATE`.
+The methods are: `gyre import` from a running server, an RDB file and an append-only file; `gyre export` to an RDB file that Redis
+loads; `DUMP` and `RESTORE` in both directions; and Redis's `MIGRATE`. The docstring of each method's function is its label in the
+output.
 """
 
 import argparse
@@ -18,48 +19,48 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from harness.resp import Resp, RespError, wait_until  # noqa: E402
-from harness.servers import GyreCluster, Process, answers, free_ports  # noqa: E402
+from harness.servers import GyreCluster, Process, responds_to_ping, free_ports  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 TIMEOUT_SECONDS = 60
 SIZES = [1, 2, 10, 130, 600]
-"""Redis packs collections up to 128 or 512 elements."""
+"""Collection sizes on both sides of the limits of Redis's compact encodings (128 or 512 elements)."""
 TTL_SLACK_MS = 20_000
 LIBRARY = "#!lua name=library\nredis.register_function('answer', function() return 42 end)"
 
 
 def main():
-    """Goes all ways with one server after the other; the exit status of the run."""
+    """Tests every method with each Redis server, and returns the exit status."""
     options = parse_arguments()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that servers are ended then too
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # stop the servers on SIGTERM too
     failed = 0
     with GyreCluster(options.binary) as gyre, Resp(gyre.addresses[0], TIMEOUT_SECONDS) as node:
         for binary in options.redis or ["redis-server"]:
             with Redis(binary) as redis:
-                for way in (live, dump_file, append_only_file, exported, restored, migrated):
+                for method in (import_from_server, import_rdb, import_aof, export_rdb, dump_and_restore, migrate):
                     node.call("FLUSHALL")
-                    fill(redis.client, random.Random(options.seed))
+                    populate(redis.client, random.Random(options.seed))
                     try:
-                        difference = way(options.binary, redis, node, gyre.ports[0])
+                        difference = method(options.binary, redis, node, gyre.ports[0])
                     except (OSError, RespError, TimeoutError, subprocess.SubprocessError) as error:
                         difference = f"{type(error).__name__}: {error}"
                     failed += bool(difference)
-                    print(f"{redis.version:14} {way.__doc__:52} {difference or 'ok'}", flush=True)
+                    print(f"{redis.version:14} {method.__doc__:52} {difference or 'ok'}", flush=True)
     return 1 if failed else 0
 
 
 def parse_arguments():
-    """The options of the command line."""
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
     parser.add_argument("--redis", action="append", help="binary of a real Redis; repeatable (default: redis-server)")
-    parser.add_argument("--seed", type=int, default=1, help="of what the keys have (default: %(default)s)")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the random test data (default: %(default)s)")
     return parser.parse_args()
 
 
 class Redis:
-    """A real Redis with a directory, which may start again with other files."""
+    """A real Redis server that can be restarted with different files in its data directory."""
 
     def __init__(self, binary):
         self.binary = binary
@@ -70,72 +71,72 @@ class Redis:
     def __enter__(self):
         self.start()
         info = self.client.call("INFO", "server").decode()
-        names = dict(line.split(":", 1) for line in info.splitlines() if ":" in line)
-        is_valkey = "valkey_version" in names
-        self.version = f"Valkey {names['valkey_version']}" if is_valkey else f"Redis {names['redis_version']}"
+        fields = dict(line.split(":", 1) for line in info.splitlines() if ":" in line)
+        is_valkey = "valkey_version" in fields
+        self.version = f"Valkey {fields['valkey_version']}" if is_valkey else f"Redis {fields['redis_version']}"
         return self
 
     def __exit__(self, *_):
         self.stop()
 
     def start(self):
-        """Starts it on the dump file in its directory."""
+        """Starts the server, which loads the RDB file in its directory if there is one."""
         command = [self.binary, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory, "--save", ""]
         log = os.path.join(self.directory, "log")
         self.process = Process(command, log)
         address = f"127.0.0.1:{self.port}"
-        wait_until("Redis answers", lambda: answers(address) or not self.process.running(), TIMEOUT_SECONDS)
+        wait_until("Redis responds", lambda: responds_to_ping(address) or not self.process.running(), TIMEOUT_SECONDS)
         if not self.process.running():
             raise RuntimeError(self.process.log_tail())
         self.client = Resp(address, TIMEOUT_SECONDS)
 
     def stop(self):
-        """Ends it. Its files stay, for whoever starts it again."""
+        """Stops the server, and keeps its files for a restart."""
         self.client.close()
-        self.process.end()
+        self.process.stop()
 
 
-def fill(client, chance):
-    """Gives a server keys of all types and sizes."""
+def populate(client, rng):
+    """Replaces a server's data with keys of all types and sizes."""
     client.call("FLUSHALL")
     client.call("FUNCTION", "LOAD", "REPLACE", LIBRARY)
     for database in (0, 5):
         client.call("SELECT", database)
         for size in SIZES:
-            words = [word(chance) for _ in range(size)]
-            client.call("SET", f"string:{size}", b"".join(words))
-            client.call("RPUSH", f"list:{size}", *words)
-            client.call("SADD", f"set:{size}", *words)
-            client.call("SADD", f"integers:{size}", *(chance.randint(-(10**chance.randint(1, 18)), 10**6) for _ in words))
-            client.call("HSET", f"hash:{size}", *(part for each in words for part in (each, word(chance))))
-            client.call("ZADD", f"zset:{size}", *(part for each in words for part in (score(chance), each)))
-            stream(client, chance, f"stream:{size}", words)
+            values = [random_value(rng) for _ in range(size)]
+            client.call("SET", f"string:{size}", b"".join(values))
+            client.call("RPUSH", f"list:{size}", *values)
+            client.call("SADD", f"set:{size}", *values)
+            client.call("SADD", f"integers:{size}", *(rng.randint(-(10**rng.randint(1, 18)), 10**6) for _ in values))
+            client.call("HSET", f"hash:{size}", *(part for value in values for part in (value, random_value(rng))))
+            client.call("ZADD", f"zset:{size}", *(part for value in values for part in (random_score(rng), value)))
+            create_stream(client, rng, f"stream:{size}", values)
         client.call("PFADD", "sketch", *range(1000))
         client.call("SET", "expires", "soon", "PX", 10_000_000)
         client.call("PEXPIRE", "hash:10", 20_000_000)
     client.call("SELECT", 0)
 
 
-def word(chance):
-    """A string: short or long, a number or any bytes."""
-    return chance.choice([
-        lambda: str(chance.randint(-(10**chance.randint(1, 18)), 10**chance.randint(1, 18))).encode(),
-        lambda: chance.randbytes(chance.randint(0, 70)),
-        lambda: b"text " * chance.randint(1, 100),
+def random_value(rng):
+    """Returns a random value: an integer, arbitrary bytes or compressible text."""
+    return rng.choice([
+        lambda: str(rng.randint(-(10**rng.randint(1, 18)), 10**rng.randint(1, 18))).encode(),
+        lambda: rng.randbytes(rng.randint(0, 70)),
+        lambda: b"text " * rng.randint(1, 100),
     ])()  # fmt: skip
 
 
-def score(chance):
-    """A score as text."""
-    return chance.choice([str(chance.randint(-9, 9)), repr(chance.uniform(-1e9, 1e9)), "inf", "-inf"])
+def random_score(rng):
+    """Returns a random sorted set score, as a string."""
+    return rng.choice([str(rng.randint(-9, 9)), repr(rng.uniform(-1e9, 1e9)), "inf", "-inf"])
 
 
-def stream(client, chance, key, words):
-    """Makes a stream with a group, of which some is pending, acknowledged and deleted."""
-    ids = [f"{1000 + number // 3}-{number}" for number in range(len(words))]
-    for each, value in zip(ids, words):
-        fields = ["same", value] if chance.random() < 0.8 else ["other", value, "more", word(chance)]
-        client.call("XADD", key, each, *fields)
+def create_stream(client, rng, key, values):
+    """Creates a stream with a consumer group, and with pending, acknowledged and deleted entries."""
+    ids = [f"{1000 + number // 3}-{number}" for number in range(len(values))]
+    for entry_id, value in zip(ids, values):
+        fields = ["same", value] if rng.random() < 0.8 else ["other", value, "more", random_value(rng)]
+        client.call("XADD", key, entry_id, *fields)
     client.call("XGROUP", "CREATE", key, "group", "0")
     client.call("XREADGROUP", "GROUP", "group", "one", "COUNT", len(ids) // 2 + 1, "STREAMS", key, ">")
     client.call("XREADGROUP", "GROUP", "group", "two", "COUNT", 1, "STREAMS", key, ">")
@@ -144,7 +145,7 @@ def stream(client, chance, key, words):
 
 
 def contents(client):
-    """All keys of a server by database and name: what commands show of them."""
+    """Returns the type, value and expiry time of every key, indexed by database and key name."""
     keys = {}
     for database in (0, 5):
         client.call("SELECT", database)
@@ -156,7 +157,7 @@ def contents(client):
 
 
 def stream_contents(client, key):
-    """What a stream shows, but for how long ago something was."""
+    """Returns the observable state of a stream, except for idle times."""
     info = client.call("XINFO", "STREAM", key)
     info = dict(zip(info[::2], info[1::2]))
     groups = client.call("XINFO", "GROUPS", key)
@@ -165,12 +166,12 @@ def stream_contents(client, key):
     consumers = client.call("XINFO", "CONSUMERS", key, "group")
     return (
         client.call("XRANGE", key, "-", "+"), [info.get(name) for name in names], groups,
-        [(each, consumer, count) for each, consumer, _, count in pending], [consumer[:4] for consumer in consumers],
+        [(entry_id, consumer, count) for entry_id, consumer, _, count in pending], [consumer[:4] for consumer in consumers],
     )  # fmt: skip
 
 
 def pairs(reply):
-    """Two items each, in order."""
+    """Converts a flat reply to a sorted list of pairs."""
     return sorted(zip(reply[::2], reply[1::2]))
 
 
@@ -187,47 +188,47 @@ READERS = {
 
 
 def compare(one, other):
-    """The first difference of two servers; empty if there is none."""
-    ours, theirs = contents(one), contents(other)
-    for name in sorted(ours.keys() | theirs.keys()):
-        left, right = ours.get(name), theirs.get(name)
+    """Describes the first difference between the data of two servers. Returns an empty string if there is none."""
+    left_keys, right_keys = contents(one), contents(other)
+    for name in sorted(left_keys.keys() | right_keys.keys()):
+        left, right = left_keys.get(name), right_keys.get(name)
         if left is None or right is None or left[:2] != right[:2]:
             return f"{name} is {str(left)[:300]} and {str(right)[:300]}"
         if (left[2] < 0) != (right[2] < 0) or abs(left[2] - right[2]) > TTL_SLACK_MS:
             return f"{name} expires at {left[2]} and {right[2]}"
-    return "" if ours else "there are no keys"
+    return "" if left_keys else "there are no keys"
 
 
-def run(binary, *arguments):
+def run_gyre(binary, *arguments):
     """Runs `gyre` with these arguments."""
     command = [binary, *map(str, arguments)]
-    done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
-    if done.returncode:
-        raise RespError(done.stderr)
+    result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    if result.returncode:
+        raise RespError(result.stderr)
 
 
-def live(binary, redis, node, port):
+def import_from_server(binary, redis, node, port):
     """gyre import redis://"""
-    run(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
+    run_gyre(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
     return compare(redis.client, node)
 
 
-def dump_file(binary, redis, node, port):
+def import_rdb(binary, redis, node, port):
     """gyre import dump.rdb"""
     redis.client.call("SAVE")
-    run(binary, "import", os.path.join(redis.directory, "dump.rdb"), "--port", port)
+    run_gyre(binary, "import", os.path.join(redis.directory, "dump.rdb"), "--port", port)
     return compare(redis.client, node)
 
 
-def append_only_file(binary, redis, node, port):
+def import_aof(binary, redis, node, port):
     """gyre import of an append-only file"""
     client = redis.client
     client.call("CONFIG", "SET", "appendonly", "yes")
-    state = lambda: client.call("INFO", "persistence")  # noqa: E731
-    wait_until("the file has its beginning", lambda: b"aof_rewrite_in_progress:0" in state(), TIMEOUT_SECONDS)
+    persistence_info = lambda: client.call("INFO", "persistence")  # noqa: E731
+    wait_until("the initial AOF rewrite has finished", lambda: b"aof_rewrite_in_progress:0" in persistence_info(), TIMEOUT_SECONDS)
     client.call("RPUSH", "list:10", "behind")
     client.call("SET", "expires", "later", "PX", 30_000_000)
-    # When the file is read this is over, and what follows must not outlive it.
+    # This key has expired by the time of the import. Replaying the INCR must not recreate it.
     client.call("SET", "short", 1, "PX", 400)
     client.call("INCR", "short")
     client.call("SELECT", 5)
@@ -236,36 +237,36 @@ def append_only_file(binary, redis, node, port):
     client.call("CONFIG", "SET", "appendfsync", "always")
     client.call("SET", "last", "one")
     time.sleep(0.5)
-    several = os.path.join(redis.directory, "appendonlydir")
-    path = several if os.path.isdir(several) else os.path.join(redis.directory, "appendonly.aof")
-    run(binary, "import", path, "--port", port)
+    multipart_dir = os.path.join(redis.directory, "appendonlydir")
+    path = multipart_dir if os.path.isdir(multipart_dir) else os.path.join(redis.directory, "appendonly.aof")
+    run_gyre(binary, "import", path, "--port", port)
     client.call("CONFIG", "SET", "appendonly", "no")
     return compare(client, node)
 
 
-def exported(binary, redis, node, port):
-    """gyre export, loaded by the server"""
-    run(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
+def export_rdb(binary, redis, node, port):
+    """gyre export, loaded by Redis"""
+    run_gyre(binary, "import", f"redis://127.0.0.1:{redis.port}", "--port", port)
     redis.stop()
-    run(binary, "export", os.path.join(redis.directory, "dump.rdb"), "--port", port)
+    run_gyre(binary, "export", os.path.join(redis.directory, "dump.rdb"), "--port", port)
     redis.start()
     return compare(redis.client, node)
 
 
-def restored(_binary, redis, node, _port):
-    """DUMP and RESTORE, there and back"""
+def dump_and_restore(_binary, redis, node, _port):
+    """DUMP and RESTORE in both directions"""
     client = redis.client
     for database in (0, 5):
-        for one, other in ((client, node), (node, client)):
-            one.call("SELECT", database)
-            other.call("SELECT", database)
-            for key in one.call("KEYS", "*"):
-                other.call("RESTORE", key, max(one.call("PTTL", key), 0), one.call("DUMP", key), "REPLACE")
+        for source, target in ((client, node), (node, client)):
+            source.call("SELECT", database)
+            target.call("SELECT", database)
+            for key in source.call("KEYS", "*"):
+                target.call("RESTORE", key, max(source.call("PTTL", key), 0), source.call("DUMP", key), "REPLACE")
     return compare(client, node)
 
 
-def migrated(_binary, redis, node, port):
-    """MIGRATE of the server"""
+def migrate(_binary, redis, node, port):
+    """MIGRATE from Redis"""
     for database in (0, 5):
         redis.client.call("SELECT", database)
         keys = redis.client.call("KEYS", "*")

@@ -28,7 +28,7 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from harness import fuzz_values as values  # noqa: E402
 from harness.fuzz_grammar import Generator, Samples, discover  # noqa: E402
 from harness.fuzz_session import HANG_SECONDS, Finding, Session  # noqa: E402
-from harness.resp import Resp, RespError, Wire  # noqa: E402
+from harness.resp import Resp, RespError, RawResp  # noqa: E402
 from harness.servers import GyreCluster  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -41,9 +41,9 @@ ADMIN_PASS_EVERY = 8
 ADMIN_BATCHES = 3
 SESSIONS_SHOWN = 2 * CONCURRENT_SESSIONS
 RSS_BYTES_MAX = 1 << 30
-"""Far above what the keys, the caches and `STRING_LIMIT` account for."""
+"""Far more than the keys, the caches and `STRING_LIMIT` can account for."""
 STRING_LIMIT = "1mb"
-"""With the default of 512 MB, a SETBIT may take gigabytes without any fault."""
+"""With the default of 512 MB, SETBIT could legitimately use gigabytes."""
 NODE_FLAGS = ["--memory", "64mb", "--proto-max-bulk-len", STRING_LIMIT, "--http-port", "0", "--appendfsync", "no"]
 PINNED_SETTINGS = {"requirepass": "", "maxclients": 1_000, "proto-max-bulk-len": STRING_LIMIT}
 """These are fuzzed as well, but reset by the next request."""
@@ -54,7 +54,7 @@ class Cluster(GyreCluster):
     """A cluster under test. `is_disposable`: it gets admin commands, so it may reject clients, and its nodes may leave."""
 
     def __init__(self, binary, is_disposable):
-        super().__init__(binary, extra=NODE_FLAGS)
+        super().__init__(binary, extra_flags=NODE_FLAGS)
         self.is_disposable, self.log_offsets = is_disposable, [0] * len(self.ports)
         self.rss_peak, self.is_stopped = 0, threading.Event()
 
@@ -92,8 +92,8 @@ class Cluster(GyreCluster):
                 log.seek(self.log_offsets[index])
                 text = log.read()
             self.log_offsets[index] += text.rfind(b"\n") + 1
-            if (at := text.find(b"panic")) >= 0:
-                raise Finding(f"node {index} panicked: {text[text.rfind(10, 0, at) + 1 : at + 600].decode(errors='replace')}")
+            if (offset := text.find(b"panic")) >= 0:
+                raise Finding(f"node {index} panicked: {text[text.rfind(10, 0, offset) + 1 : offset + 600].decode(errors='replace')}")
         for index, process in enumerate(self.processes):
             status = process.child.poll()
             if status is not None and (not self.is_disposable or status < 0 or status == PANIC_STATUS):
@@ -101,10 +101,10 @@ class Cluster(GyreCluster):
 
     def check_writable(self):
         """Writes all keys in one transaction through every node."""
-        transaction = [["MULTI"], *(["SET", key, 1] for key in values.ALL_KEYS + values.ODD_KEYS), ["EXEC"]]
+        transaction = [["MULTI"], *(["SET", key, 1] for key in values.ALL_KEYS + values.UNUSUAL_KEYS), ["EXEC"]]
         for address in self.addresses:
             deadline = time.monotonic() + HANG_SECONDS
-            while not (reply := ask(address, transaction)[-1]).startswith(b"*"):
+            while not (reply := send_commands(address, transaction)[-1]).startswith(b"*"):
                 if self.is_disposable:
                     break
                 if time.monotonic() > deadline:
@@ -112,17 +112,17 @@ class Cluster(GyreCluster):
                 time.sleep(0.1)
 
     def _stuck_keys(self, address):
-        """Names the keys that a transaction cannot write by themselves, with what their replicas hold."""
+        """Lists the keys that even a single-key transaction cannot write, with the state of their replicas."""
         text = ""
-        for key in values.ALL_KEYS + values.ODD_KEYS:
-            if not ask(address, [["MULTI"], ["SET", key, 1], ["EXEC"]])[-1].startswith(b"*"):
-                text += f"\n  {key[:40]!r}: {ask(address, [['GYRE', 'REPLICAS', key]])[0][:1500]!r}"
+        for key in values.ALL_KEYS + values.UNUSUAL_KEYS:
+            if not send_commands(address, [["MULTI"], ["SET", key, 1], ["EXEC"]])[-1].startswith(b"*"):
+                text += f"\n  {key[:40]!r}: {send_commands(address, [['GYRE', 'REPLICAS', key]])[0][:1500]!r}"
         return text
 
     def accepts_clients(self):
         """Whether a new client of each node may still run commands."""
         try:
-            return all(ask(address, [["CONFIG", "GET", "port"]])[0].startswith(b"*") for address in self.addresses)
+            return all(send_commands(address, [["CONFIG", "GET", "port"]])[0].startswith(b"*") for address in self.addresses)
         except ConnectionError:
             return False
 
@@ -131,11 +131,11 @@ class Cluster(GyreCluster):
         commands = [["FLUSHALL"], ["FUNCTION", "LOAD", "REPLACE", values.LIBRARY]]
         commands += [["SCRIPT", "LOAD", script] for script in values.SCRIPTS]
         commands += [["ACL", "SETUSER", "alice", "reset", "on", ">pw", "~[a-z]*", "&[a-z]*", "+@all"]]
-        commands += [words for key in values.ALL_KEYS for words in values.creation(key)]
-        ask(self.addresses[0], commands)
+        commands += [args for key in values.ALL_KEYS for args in values.setup_commands(key)]
+        send_commands(self.addresses[0], commands)
         # Notifications take writes off their fast path, so only one node has them.
-        ask(self.addresses[1], [["CONFIG", "SET", "notify-keyspace-events", "AKE"]])
-        ask(self.addresses[2], [["CONFIG", "SET", "slowlog-log-slower-than", 0, "latency-monitor-threshold", 1]])
+        send_commands(self.addresses[1], [["CONFIG", "SET", "notify-keyspace-events", "AKE"]])
+        send_commands(self.addresses[2], [["CONFIG", "SET", "slowlog-log-slower-than", 0, "latency-monitor-threshold", 1]])
         small = [key for key in values.ALL_KEYS if not key.startswith(("large", "long", "dense", "expired"))]
         with Resp(self.addresses[0], HANG_SECONDS) as node:
             return Samples(
@@ -146,18 +146,18 @@ class Cluster(GyreCluster):
             )
 
 
-def ask(address, commands):
-    """The raw replies to `commands`, on a new connection."""
-    wire = Wire(address, HANG_SECONDS)
-    with wire.socket, wire.reader:
+def send_commands(address, commands):
+    """Sends `commands` on a new connection, and returns the raw replies."""
+    connection = RawResp(address, HANG_SECONDS)
+    with connection.socket, connection.reader:
         try:
-            return wire.ask(commands)
+            return connection.pipeline(commands)
         except TimeoutError:
-            raise Finding(f"hang: {address} did not answer {commands[0][0]} … {commands[-1][0]} in {HANG_SECONDS:g} s") from None
+            raise Finding(f"hang: {address} did not reply to {commands[0][0]} … {commands[-1][0]} in {HANG_SECONDS:g} s") from None
 
 
 class Fuzzer:
-    """The passes of one run, and what they have covered."""
+    """Runs the passes, and records which commands they have covered."""
 
     def __init__(self, binary, seed, cluster):
         self.binary, self.seed, self.cluster = binary, seed, cluster
@@ -168,7 +168,7 @@ class Fuzzer:
         self.recent, self.unfinished = collections.deque(maxlen=SESSIONS_SHOWN), []
 
     def data_pass(self, rng):
-        """Sends each command that is not for administrators, in each mode."""
+        """Sends each command without the `admin` flag in each mode."""
         generator = Generator(rng, self.cluster.populate())
         self._run(self.cluster, self._sessions(generator, self.cluster, self.data_specs))
         self._run(self.cluster, (self._sequence(generator) for _ in range(SEQUENCES_PER_PASS)))
@@ -211,28 +211,28 @@ class Fuzzer:
         """Sessions that together send each of `specs` once in each mode."""
         rng, plans = generator.rng, []
         for mode in MODES:
-            deck = rng.sample(specs, len(specs))
-            # Otherwise most commands would find no keys.
-            deck = [spec for spec in deck if not spec.name.startswith("flush")]
-            plans += [(mode, deck[at : at + COMMANDS_PER_SESSION]) for at in range(0, len(deck), COMMANDS_PER_SESSION)]
+            shuffled = rng.sample(specs, len(specs))
+            # Send the flush commands last. Otherwise most other commands would find no keys.
+            shuffled = [spec for spec in shuffled if not spec.name.startswith("flush")]
+            plans += [(mode, shuffled[offset : offset + COMMANDS_PER_SESSION]) for offset in range(0, len(shuffled), COMMANDS_PER_SESSION)]
         rng.shuffle(plans)
         plans += [(mode, [spec for spec in specs if spec.name.startswith("flush")]) for mode in MODES]
-        for mode, some in plans:
-            # Often twice, so that a command also meets the state that it has left.
-            session = self._session(generator, cluster, mode, [spec for spec in some for _ in range(rng.choice([1, 2]))])
+        for mode, batch in plans:
+            # Send half of the commands twice, so that a command also runs on its own result.
+            session = self._session(generator, cluster, mode, [spec for spec in batch for _ in range(rng.choice([1, 2]))])
             yield session
             if rng.random() < 0.05:
                 yield Session(session.address, session.requests, "abandoned", may_close=True)
 
     def _sequence(self, generator):
-        """A session that recreates a key, perhaps from a damaged payload, and then sends it many commands of one group."""
+        """A session that recreates a key, sometimes from a corrupt payload, and then sends it many commands of one group."""
         rng = generator.rng
         group = rng.choice([spec.group for spec in self.data_specs if values.keys_for(rng, spec.group)])
         key = rng.choice(list(values.keys_for(rng, group)))
-        generator.focus = [key, key, key, rng.choice(list(values.keys_for(rng, group)))]
-        setup = [["DEL", key], *values.creation(key)]
+        generator.focus_keys = [key, key, key, rng.choice(list(values.keys_for(rng, group)))]
+        setup = [["DEL", key], *values.setup_commands(key)]
         if key in generator.samples.payloads and rng.random() < 0.5:
-            setup += [["RESTORE", key, 0, values.damaged_payload(rng, generator.samples.payloads[key]), "REPLACE"] for _ in range(8)]
+            setup += [["RESTORE", key, 0, values.corrupt_payload(rng, generator.samples.payloads[key]), "REPLACE"] for _ in range(8)]
         specs = [spec for spec in self.data_specs if spec.group == group]
         generic = [spec for spec in self.data_specs if spec.group == "generic" and "blocking" not in spec.flags]
         specs += rng.sample(generic, len(specs) // 6 + 1)
@@ -246,23 +246,23 @@ class Fuzzer:
             requests += self._wrapped(generator, spec, mode)
         if mode == "multi":
             requests = in_transactions(generator, requests)
-        requests = [*(("", words) for words in setup), *prelude(generator), *requests]
+        requests = [*(("", args) for args in setup), *prelude(generator), *requests]
         style = mode if mode in ("plain", "pipelined") else rng.choice(["plain", "pipelined"])
         return Session(rng.choice(cluster.addresses), requests, style, cluster.is_disposable)
 
     def _wrapped(self, generator, spec, mode):
         """The requests that send one command of `spec` in `mode`."""
-        rng, words = generator.rng, generator.command(spec)
+        rng, args = generator.rng, generator.command(spec)
         if mode != "script":
-            return self._pinned(spec.name, words)
+            return self._pinned(spec.name, args)
         keys = [generator.key(spec.group) for _ in range(rng.randrange(3))]
         call = rng.choice([["FCALL", "run"], ["EVAL_RO", values.WRAPPERS[0]], *(["EVAL", script] for script in values.WRAPPERS)])
-        return [(f"{spec.name} in a script", [*call, len(keys), *keys, *words])]
+        return [(f"{spec.name} in a script", [*call, len(keys), *keys, *args])]
 
     @staticmethod
-    def _pinned(name, words):
-        pins = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in words]
-        return [(name, words), *(("", ["CONFIG", "SET", *setting]) for setting in pins)]
+    def _pinned(name, args):
+        pins = [setting for setting in PINNED_SETTINGS.items() if name == "config|set" and setting[0] in args]
+        return [(name, args), *(("", ["CONFIG", "SET", *setting]) for setting in pins)]
 
     def _run(self, cluster, sessions):
         running = collections.deque()
@@ -278,14 +278,14 @@ class Fuzzer:
         self._collect(cluster)
 
     def _collect(self, cluster):
-        """Takes in the results of the sessions that have ended."""
+        """Collects the results of the sessions that have ended. Raises `Finding` if one has failed."""
         ended = [session for session in self.unfinished if not session.is_alive()]
         for session in ended:
             self.unfinished.remove(session)
             self.succeeded |= {name.split()[0] for name in session.succeeded if name}
             if session.finding:
                 self.recent.append(session)
-        # First, because a panic explains a lost connection.
+        # Check the nodes first, because a panic would explain a lost connection.
         cluster.check_nodes()
         if finding := next((session.finding for session in ended if session.finding), None):
             raise Finding(finding)
@@ -302,11 +302,11 @@ def prelude(generator):
         (0.15, "auth", ["AUTH", "alice", "pw"]),
         (0.15, "client|tracking", ["CLIENT", "TRACKING", "ON", *tracking]),
     ]
-    return [(name, words) for share, name, words in choices if rng.random() < share]
+    return [(name, args) for probability, name, args in choices if rng.random() < probability]
 
 
 def in_transactions(generator, requests):
-    """`requests` in short transactions, since one command with a wrong arity aborts all others."""
+    """Wraps `requests` in transactions. These are short, because one command with a wrong arity aborts its whole transaction."""
     rng, wrapped, rest = generator.rng, [], list(requests)
     while rest:
         count = rng.randint(1, 4)
@@ -316,12 +316,12 @@ def in_transactions(generator, requests):
     return wrapped
 
 
-def arguments():
-    """The command line."""
+def parse_arguments():
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
-    parser.add_argument("--seed", default="1", help="any word; `new` draws one (default: %(default)s)")
+    parser.add_argument("--seed", default="1", help="any string, or `new` for a random seed (default: %(default)s)")
     length = parser.add_mutually_exclusive_group()
     length.add_argument("--passes", type=int, default=8, help="run this many passes (default: %(default)s)")
     length.add_argument("--seconds", type=float, help="start passes for this long")
@@ -330,21 +330,21 @@ def arguments():
 
 
 def main():
-    """Runs passes until one has a finding or the run is over."""
-    options, started = arguments(), time.monotonic()
+    """Runs passes until one has a finding, or the pass or time limit is reached."""
+    options, started = parse_arguments(), time.monotonic()
     seed = str(random.randrange(1 << 32)) if options.seed == "new" else options.seed
     print(f"seed {seed}", flush=True)
-    # So that the nodes are stopped.
+    # Exit through the `with` block on SIGTERM, so that the nodes are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     with Cluster(options.binary, is_disposable=False) as cluster:
         fuzzer = Fuzzer(options.binary, seed, cluster)
         try:
             try:
-                for done, number in enumerate(itertools.count(options.first_pass), 1):
+                for pass_count, number in enumerate(itertools.count(options.first_pass), 1):
                     fuzzer.data_pass(random.Random(f"{seed}/{number}"))
-                    if done == 1 or number % ADMIN_PASS_EVERY == 0:
+                    if pass_count == 1 or number % ADMIN_PASS_EVERY == 0:
                         fuzzer.admin_pass(random.Random(f"{seed}/{number}/admin"))
-                    if done >= options.passes if options.seconds is None else time.monotonic() - started >= options.seconds:
+                    if pass_count >= options.passes if options.seconds is None else time.monotonic() - started >= options.seconds:
                         break
                 fuzzer.finish()
             finally:
@@ -353,14 +353,14 @@ def main():
             print("The last sessions:", *(session.transcript() for session in fuzzer.recent), sep="\n")
             print(f"FINDING: {finding}\nTo reproduce: {sys.argv[0]} --seed {seed} --first-pass {number} --passes 1")
             return 1
-    return report(fuzzer, done, time.monotonic() - started)
+    return report(fuzzer, pass_count, time.monotonic() - started)
 
 
 def report(fuzzer, passes, seconds):
     """Prints the coverage; returns the exit status."""
     names = [spec.name for spec in fuzzer.specs]
     unsent = [f"{name} ({mode})" for name in names for mode in MODES if not fuzzer.sent[name, mode]]
-    # A container without its subcommand is always an error.
+    # Ignore container commands such as CONFIG, which always fail without a subcommand.
     names = [name for name in names if not any(other.startswith(f"{name}|") for other in names)]
     only_errors = [name for name in names if name not in fuzzer.succeeded]
     print(f"only errors: {' '.join(only_errors)}")
@@ -368,7 +368,7 @@ def report(fuzzer, passes, seconds):
         print(f"FAILED: never sent: {', '.join(unsent)}")
     print(
         f"{fuzzer.sent.total():,} commands in {passes} passes, {seconds:.0f} s: no finding; {len(names) - len(only_errors)} of "
-        f"{len(names)} commands got a reply that was no error; peak memory of a node {fuzzer.cluster.rss_peak >> 20} MiB"
+        f"{len(names)} commands succeeded at least once; peak memory of a node {fuzzer.cluster.rss_peak >> 20} MiB"
     )
     return 1 if unsent else 0
 

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Strangers who are many, silent, slow or do not read, at every port: they take little, and who has logged in is served."""
+"""Attacks every port of a node with unauthenticated connections that are numerous, idle or slow, or that never read.
+
+Checks that these connections use few resources, and that an authenticated client is still served.
+"""
 
 import argparse
 import contextlib
@@ -15,179 +18,182 @@ from pathlib import Path
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from harness.certificates import Authority  # noqa: E402
+from harness.certificates import CertificateAuthority  # noqa: E402
 from harness.resp import Resp, wait_until  # noqa: E402
 from harness.servers import READY_SECONDS, GyreCluster, free_ports  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-# What begins well at each port, and may go on for long.
-TLS_BEGINNING = bytes([22, 3, 1, 60, 0, 1])
-BEGINNINGS = {
+TLS_PREFIX = bytes([22, 3, 1, 60, 0, 1])
+# For each port, the valid start of a long request.
+REQUEST_PREFIXES = {
     "client": b"*2\r\n$4\r\nAUTH\r\n$9999\r\n",
-    "tls": TLS_BEGINNING,
+    "tls": TLS_PREFIX,
     "peer": b"GYRE\n\1\xf0\3",
     "http": b"GET / HTTP/1.1\r\nA: ",
-    "https": TLS_BEGINNING,
+    "https": TLS_PREFIX,
 }
-METRICS = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"
+METRICS_REQUEST = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
 def main():
-    """Tries every claim on one node."""
+    """Runs the selected tests against one node."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
-    parser.add_argument("--only", default="", help="the claims that have this in their names")
-    parser.add_argument("--long", action="store_true", help="10,000 at each port, and wait for all time limits")
+    parser.add_argument("--only", default="", help="run only the tests whose names contain this text")
+    parser.add_argument("--long", action="store_true", help="open 10,000 connections per port, and test the timeouts")
     options = parser.parse_args()
-    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    claims = [metrics_leave_threads_for_the_disk, a_crowd_takes_only_its_files, who_does_not_read_is_closed]
-    claims += [an_endless_head_is_refused, who_breaks_off_leaves_nothing, certificates_of_others_open_nothing]
-    claims += [the_silent_and_the_slow_are_closed] if options.long else []
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    tests = [metrics_requests_use_few_threads, connections_are_limited_per_port, a_client_that_never_reads_is_disconnected]
+    tests += [an_oversized_http_header_is_rejected, a_half_closed_connection_is_released, an_untrusted_certificate_is_rejected]
+    tests += [idle_and_slow_connections_time_out] if options.long else []
     with tempfile.TemporaryDirectory() as directory:
-        own, (tls, http, https) = Authority(directory, "own"), free_ports(3)
-        crowd, clients = (10_000, 10_000) if options.long else (450, 200)
-        flags = ["--tls-port", tls, "--http-port", http, "--tls-http-port", https, "--tls-ca-cert-file", own.ca]
-        flags += ["--workers", 1, "--maxclients", clients, *own.flags()]
+        trusted, (tls, http, https) = CertificateAuthority(directory, "own"), free_ports(3)
+        flood_size, clients = (10_000, 10_000) if options.long else (450, 200)
+        flags = ["--tls-port", tls, "--http-port", http, "--tls-http-port", https, "--tls-ca-cert-file", trusted.ca]
+        flags += ["--workers", 1, "--maxclients", clients, *trusted.flags()]
         with GyreCluster(options.binary, 1, map(str, flags)) as cluster:
-            node = Node(cluster, {"tls": tls, "http": http, "https": https}, own, crowd)
-            for claim in (claim for claim in claims if options.only in claim.__name__):
-                claim(node)
-                node.leave()
-                print(f"{claim.__name__.replace('_', ' ')}: yes")
+            node = Node(cluster, {"tls": tls, "http": http, "https": https}, trusted, flood_size)
+            for test in (test for test in tests if options.only in test.__name__):
+                test(node)
+                node.disconnect_attackers()
+                print(f"{test.__name__.replace('_', ' ')}: ok")
 
 
 class Node:
-    """A node with a password, one client who is in, and the strangers."""
+    """A password-protected node, with one authenticated client and the attackers' connections."""
 
-    def __init__(self, cluster, ports, authority, crowd):
+    def __init__(self, cluster, ports, authority, flood_size):
         self.ports = {"client": cluster.ports[0], "peer": cluster.peer_ports[0], **ports}
-        self.directory, self.authority, self.crowd = cluster.directory, authority, crowd
-        self.process = Path("/proc", str(cluster.processes[0].child.pid))
-        self.friend = Resp(cluster.addresses[0], READY_SECONDS)
-        self.friend.call("CONFIG", "SET", "requirepass", "secret")
-        self.strangers = []
-        self.own_sockets = self.sockets()
+        self.directory, self.authority, self.flood_size = cluster.directory, authority, flood_size
+        self.proc_dir = Path("/proc", str(cluster.processes[0].child.pid))
+        self.client = Resp(cluster.addresses[0], READY_SECONDS)
+        self.client.call("CONFIG", "SET", "requirepass", "secret")
+        self.attackers = []
+        self.baseline_sockets = self.socket_count()
 
-    def sockets(self):
-        """How many it has open."""
+    def socket_count(self):
+        """The number of sockets that the node has open."""
         count = 0
-        for file in (self.process / "fd").iterdir():
+        for file in (self.proc_dir / "fd").iterdir():
             with contextlib.suppress(FileNotFoundError):
                 count += os.readlink(file).startswith("socket:")
         return count
 
     def status(self, name):
-        """A number that Linux tells of it."""
-        return int((self.process / "status").read_text().split(f"{name}:")[1].split()[0])
+        """Reads a numeric field of the node's `/proc/PID/status`."""
+        return int((self.proc_dir / "status").read_text().split(f"{name}:")[1].split()[0])
 
     def connect(self, port, authority=None):
-        """One more stranger; with an `authority` he does the handshake of TLS."""
-        stranger = socket.create_connection(("127.0.0.1", self.ports[port]), READY_SECONDS)
-        self.strangers.append(authority.context().wrap_socket(stranger) if authority else stranger)
-        return self.strangers[-1]
+        """Opens an attacker's connection. With `authority`, performs a TLS handshake with that CA's certificate."""
+        attacker = socket.create_connection(("127.0.0.1", self.ports[port]), READY_SECONDS)
+        self.attackers.append(authority.context().wrap_socket(attacker) if authority else attacker)
+        return self.attackers[-1]
 
-    def serves(self):
-        """The client who is in writes and reads."""
-        assert self.friend.call("INCR", "n") == int(self.friend.call("GET", "n"))
+    def assert_serving(self):
+        """Asserts that the authenticated client can still write and read."""
+        assert self.client.call("INCR", "n") == int(self.client.call("GET", "n"))
 
-    def leave(self):
-        """All strangers break off, with a reset."""
-        self.serves()
-        while self.strangers:
-            with self.strangers.pop() as stranger:
-                stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        wait_until("nothing is kept for them", lambda: self.sockets() <= self.own_sockets, 20)
+    def disconnect_attackers(self):
+        """Resets all attackers' connections, and waits until the node has closed its sockets for them."""
+        self.assert_serving()
+        while self.attackers:
+            with self.attackers.pop() as attacker:
+                attacker.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        wait_until("the node has closed the attackers' sockets", lambda: self.socket_count() <= self.baseline_sockets, 20)
 
 
-def metrics_leave_threads_for_the_disk(node):
-    """They need no password, and are rendered by the threads that read and sync."""
+def metrics_requests_use_few_threads(node):
+    """Metrics need no password, and are rendered by the thread pool that also reads from and syncs the disk."""
     before = node.status("Threads")
-    for stranger in [node.connect("http") for _ in range(40)]:
-        stranger.sendall(METRICS)
-    assert all(stranger.recv(12) == b"HTTP/1.1 200" for stranger in node.strangers)
-    more = node.status("Threads") - before
-    assert more <= 4, f"{more} threads"
+    for attacker in [node.connect("http") for _ in range(40)]:
+        attacker.sendall(METRICS_REQUEST)
+    assert all(attacker.recv(12) == b"HTTP/1.1 200" for attacker in node.attackers)
+    added = node.status("Threads") - before
+    assert added <= 4, f"{added} additional threads"
 
 
-def a_crowd_takes_only_its_files(node):
-    """The store needs the others."""
-    clients = int(node.friend.call("CONFIG", "GET", "maxclients")[1])
+def connections_are_limited_per_port(node):
+    """Each port may use only its share of the file descriptors, because the store needs the rest."""
+    clients = int(node.client.call("CONFIG", "GET", "maxclients")[1])
     for port, share in {"client": clients, "tls": clients, "http": clients // 4, "https": clients // 4, "peer": 128}.items():
-        for number in range(node.crowd):
+        for number in range(node.flood_size):
             node.connect(port)
             if number % 25 == 0:
-                node.serves()
-        taken = node.sockets() - node.own_sockets
-        print(f"  {node.crowd} at the {port} port: {taken} are kept, the node has {node.status('VmRSS') >> 10} MiB")
-        # Clients count once their worker has them.
-        assert taken <= share + 100, port
-        node.leave()
+                node.assert_serving()
+        open_count = node.socket_count() - node.baseline_sockets
+        print(f"  {node.flood_size} connections to the {port} port: {open_count} remain open, RSS {node.status('VmRSS') >> 10} MiB")
+        # A client is counted only once its worker has received it, so allow some excess.
+        assert open_count <= share + 100, port
+        node.disconnect_attackers()
 
 
-def who_does_not_read_is_closed(node):
-    """Before he has logged in nothing piles up for him."""
+def a_client_that_never_reads_is_disconnected(node):
+    """Replies to an unauthenticated client must not accumulate in the node's memory."""
     for port, authority in (("client", None), ("tls", node.authority)):
-        stranger = node.connect(port, authority)
+        attacker = node.connect(port, authority)
         try:
             for _ in range(128):
-                stranger.sendall(b"PING\r\n" * 175_000)
+                attacker.sendall(b"PING\r\n" * 175_000)
         except OSError as error:
             assert not isinstance(error, TimeoutError), port
         else:
-            raise AssertionError(f"the {port} port has taken 128 MiB")
+            raise AssertionError(f"the {port} port accepted 128 MiB of requests from a client that does not read")
 
 
-def an_endless_head_is_refused(node):
-    """Of HTTP, before much of it is kept."""
-    stranger = node.connect("http")
+def an_oversized_http_header_is_rejected(node):
+    """The node rejects the request before it has buffered much of it."""
+    attacker = node.connect("http")
     with contextlib.suppress(ConnectionError):
-        stranger.sendall(BEGINNINGS["http"] + b"a" * 300_000 + b"\r\n\r\n")
-        assert stranger.recv(12) in (b"HTTP/1.1 431", b"")
+        attacker.sendall(REQUEST_PREFIXES["http"] + b"a" * 300_000 + b"\r\n\r\n")
+        assert attacker.recv(12) in (b"HTTP/1.1 431", b"")
 
 
-def who_breaks_off_leaves_nothing(node):
-    """He closes his half in the middle of a request."""
-    for port, beginning in BEGINNINGS.items():
-        stranger = node.connect(port)
-        stranger.sendall(beginning)
-        stranger.shutdown(socket.SHUT_WR)
-        stranger.settimeout(20)
-        with contextlib.suppress(ConnectionError), stranger.makefile("rb") as rest:
+def a_half_closed_connection_is_released(node):
+    """The client shuts down its sending side in the middle of a request."""
+    for port, prefix in REQUEST_PREFIXES.items():
+        attacker = node.connect(port)
+        attacker.sendall(prefix)
+        attacker.shutdown(socket.SHUT_WR)
+        attacker.settimeout(20)
+        with contextlib.suppress(ConnectionError), attacker.makefile("rb") as rest:
             rest.read()
 
 
-def certificates_of_others_open_nothing(node):
-    """Though their CA has the name of ours."""
-    other = Authority(node.directory, "own")
-    for port, request in (("tls", b"PING\r\n"), ("https", METRICS)):
-        for authority in (node.authority, other):
-            answer = b""
+def an_untrusted_certificate_is_rejected(node):
+    """The certificate is rejected even though its CA has the same name as the trusted one."""
+    untrusted = CertificateAuthority(node.directory, "own")
+    for port, request in (("tls", b"PING\r\n"), ("https", METRICS_REQUEST)):
+        for authority in (node.authority, untrusted):
+            response = b""
             with contextlib.suppress(OSError):
-                stranger = node.connect(port, authority)
-                stranger.sendall(request)
-                answer = stranger.recv(1)
-            assert bool(answer) == (authority is node.authority), port
+                attacker = node.connect(port, authority)
+                attacker.sendall(request)
+                response = attacker.recv(1)
+            assert bool(response) == (authority is node.authority), port
 
 
-def the_silent_and_the_slow_are_closed(node):
-    """At each port one says nothing, as who is gone without a word, and one sends a byte a second. One reads no answers."""
+def idle_and_slow_connections_time_out(node):
+    """On each port, one client sends nothing, like a peer that has vanished, and another sends one byte per second.
+
+    An additional HTTP client never reads its responses.
+    """
     slow = []
-    for port, beginning in BEGINNINGS.items():
+    for port, prefix in REQUEST_PREFIXES.items():
         node.connect(port)
         slow.append(node.connect(port))
-        slow[-1].sendall(beginning)
-    node.connect("http").sendall(METRICS * 1_000)
+        slow[-1].sendall(prefix)
+    node.connect("http").sendall(METRICS_REQUEST * 1_000)
     for _ in range(120):
         time.sleep(1)
-        node.serves()
-        if node.sockets() <= node.own_sockets:
+        node.assert_serving()
+        if node.socket_count() <= node.baseline_sockets:
             return
-        for stranger in slow:
+        for attacker in slow:
             with contextlib.suppress(OSError):
-                stranger.send(b"0")
-    raise AssertionError(f"{node.sockets() - node.own_sockets} are still there")
+                attacker.send(b"0")
+    raise AssertionError(f"{node.socket_count() - node.baseline_sockets} connections are still open")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Runs every indented command of docs/operations.md, in its order, beside a cluster of three nodes, as the page says.
+"""Runs the indented code blocks of docs/operations.md, in order, against a three-node cluster.
 
-The ports of the page are moved to free ones. Exits non-zero at the first command that fails, or when a key that was
-written before is not there after it.
+The ports in the document are replaced by free ones. Exits non-zero at the first block that fails, or after which a previously written
+key is missing.
 """
 
 import argparse
@@ -17,31 +17,31 @@ import time
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from harness.servers import free_base  # noqa: E402
+from harness.servers import free_base_port  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 PAGE = os.path.join(ROOT, "docs", "operations.md")
-PORT = 6379
-"""The first port of the page."""
-PORTS = 12
-"""How many it uses, and as many for peers."""
+FIRST_PORT = 6379
+"""The first client port that the document uses."""
+PORT_COUNT = 12
+"""The number of client ports that the document uses. It uses the same number of peer ports."""
 BLOCK_SECONDS = 300
-KEYS = 500
+KEY_COUNT = 500
 
 
 def blocks():
-    """The page's commands, a text for each block."""
+    """Returns the text of each indented code block in the document."""
     with open(PAGE, encoding="utf-8") as page:
         return re.findall(r"(?:^    .+\n)+", page.read(), re.MULTILINE)
 
 
 def main():
-    """Runs the page."""
+    """Runs all blocks, and returns the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
     binary = os.path.abspath(parser.parse_args().binary)
-    base = free_base(PORTS)
+    base = free_base_port(PORT_COUNT)
     started = time.monotonic()
     with tempfile.TemporaryDirectory() as directory:
         environment = {**os.environ, "PATH": f"{os.path.dirname(binary)}:{os.environ['PATH']}"}
@@ -51,16 +51,16 @@ def main():
         )
         shells = []
         try:
-            wait_for(base)
-            for key in range(KEYS):
+            wait_for_cluster(base)
+            for key in range(KEY_COUNT):
                 assert cli(base, "set", f"k{key}", str(key)) == "OK", key
             for text in blocks():
-                shells.append(run(move(text, base), directory, environment, log))
-                values = cli(base, "mget", *(f"k{key}" for key in range(KEYS))).split("\n")
+                shells.append(run_block(remap_ports(text, base), directory, environment, log))
+                values = cli(base, "mget", *(f"k{key}" for key in range(KEY_COUNT))).split("\n")
                 found = sum(value == str(key) for key, value in enumerate(values))
-                if found != KEYS:
-                    raise Broken(f"{KEYS - found} of {KEYS} keys are gone after\n{text}")
-        except Broken as error:
+                if found != KEY_COUNT:
+                    raise CheckFailed(f"{KEY_COUNT - found} of {KEY_COUNT} keys are missing after\n{text}")
+        except CheckFailed as error:
             log.seek(0)
             print(f"✗ {error}\n{log.read()[-8000:]}")
             return 1
@@ -68,29 +68,29 @@ def main():
             dev.terminate()
             dev.wait(60)
             for shell in shells:
-                end(shell)
+                kill_process_group(shell)
     print(f"all commands of docs/operations.md work, {time.monotonic() - started:.0f} s")
     return 0
 
 
-class Broken(Exception):
-    """Something the page says does not hold."""
+class CheckFailed(Exception):
+    """A documented procedure has failed."""
 
 
-def move(text, base):
-    """The commands with other ports."""
-    for port in range(PORT, PORT + PORTS):
+def remap_ports(text, base):
+    """Rewrites the ports in `text` so that they start at `base`."""
+    for port in range(FIRST_PORT, FIRST_PORT + PORT_COUNT):
         for offset in (0, 10_000):
-            text = re.sub(rf"\b{port + offset}\b", f"@{base + port - PORT + offset}", text)
+            text = re.sub(rf"\b{port + offset}\b", f"@{base + port - FIRST_PORT + offset}", text)
     text = text.replace("@", "")
-    # Without a port the page means the first.
+    # A command without `--port` uses the default port, which is the first one.
     return re.sub(r"^    (gyre (?!server)(?:(?!--port).)*)$", rf"    \1 --port {base}", text, flags=re.MULTILINE)
 
 
-def run(text, directory, environment, log):
-    """Runs one block of commands, what it leaves in the background included."""
+def run_block(text, directory, environment, log):
+    """Runs one block in a new shell, and returns that process so that its background jobs can be killed later."""
     print(text, end="", flush=True)
-    # By standard input: the page looks for processes by their command lines, and must not find this one.
+    # Pass the block on standard input: the documented commands find processes by their command lines, and must not match this shell.
     shell = subprocess.Popen(
         ["bash", "-e", "-s"],
         cwd=directory,
@@ -104,31 +104,31 @@ def run(text, directory, environment, log):
     try:
         shell.communicate(text, timeout=BLOCK_SECONDS)
     except subprocess.TimeoutExpired:
-        end(shell)
-        raise Broken(f"after {BLOCK_SECONDS} s this has not ended:\n{text}") from None
+        kill_process_group(shell)
+        raise CheckFailed(f"this block did not finish within {BLOCK_SECONDS} s:\n{text}") from None
     if shell.returncode != 0:
-        end(shell)
-        raise Broken(f"exit code {shell.returncode} of\n{text}")
+        kill_process_group(shell)
+        raise CheckFailed(f"this block exited with status {shell.returncode}:\n{text}")
     return shell
 
 
-def cli(port, *words):
-    """What redis-cli prints."""
-    command = ["redis-cli", "-p", str(port), *words]
+def cli(port, *args):
+    """Runs redis-cli and returns its output."""
+    command = ["redis-cli", "-p", str(port), *args]
     return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False).stdout.strip()
 
 
-def wait_for(port):
-    """Waits until the cluster answers."""
+def wait_for_cluster(port):
+    """Waits until the cluster is ready."""
     for _ in range(300):
         if cli(port, "ping") == "PONG" and "cluster_state:ok" in cli(port, "cluster", "info"):
             return
         time.sleep(0.1)
-    raise Broken("the cluster does not form")
+    raise CheckFailed("the cluster did not become ready")
 
 
-def end(shell):
-    """Ends what a block has left in the background."""
+def kill_process_group(shell):
+    """Kills a block's shell and its background jobs."""
     try:
         os.killpg(shell.pid, signal.SIGKILL)
     except ProcessLookupError:

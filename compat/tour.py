@@ -1,9 +1,14 @@
 #!/usr/bin/env python3
-"""The two-minute tour of a cluster that loses nodes, with nothing but redis-cli.
+"""A two-minute demonstration of node failures that uses only redis-cli.
 
-Starts three `gyre server` processes of its own and shows: keys written on one port are read on the others;
-with one node killed QUORUM goes on; with two killed QUORUM answers `-UNAVAILABLE` and ONE still serves the
-keys held; after a restart the data is there. Exits non-zero at the first claim that does not hold.
+Starts three `gyre server` processes, and checks that:
+
+- a key written through one node can be read through the others;
+- QUORUM still works with one node killed;
+- with two nodes killed, QUORUM fails with `-UNAVAILABLE`, but ONE still works;
+- all data survives a restart.
+
+Exits non-zero at the first check that fails.
 """
 
 import argparse
@@ -15,189 +20,189 @@ import time
 sys.dont_write_bytecode = True
 sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
-from harness.resp import split, wait_until  # noqa: E402
-from harness.servers import GyreCluster, is_formed  # noqa: E402
+from harness.resp import split_address, wait_until  # noqa: E402
+from harness.servers import GyreCluster, is_cluster_ready  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 CLI_SECONDS = 20
-NOTICE_SECONDS = 15
-KEYS = 50
-LIFETIME_SECONDS = 10
+DETECTION_SECONDS = 15
+KEY_COUNT = 50
+TTL_SECONDS = 10
 
 
 def main():
-    """Runs the tour; prints a line per claim."""
+    """Runs the tour, prints a line for each step, and returns the exit status."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
     binary = parser.parse_args().binary
     if not os.access(binary, os.X_OK):
-        sys.exit(f"no gyre binary at {binary}: build it, or name one with --binary")
+        sys.exit(f"no gyre binary at {binary}: build it, or specify one with --binary")
     started = time.monotonic()
     with GyreCluster(binary) as cluster:
-        ports = cluster.addresses
-        print(f"three nodes: {' '.join(ports)}")
+        addresses = cluster.addresses
+        print(f"three nodes: {' '.join(addresses)}")
         try:
-            tour(cluster, ports)
-        except (Broken, TimeoutError) as error:
+            tour(cluster, addresses)
+        except (CheckFailed, TimeoutError) as error:
             print(f"✗ {error}\n{cluster.logs()}")
             return 1
     print(f"tour passed in {time.monotonic() - started:.0f} s")
     return 0
 
 
-def tour(cluster, ports):
-    """All steps in order."""
-    three_ports(ports)
-    expires = time.monotonic() + LIFETIME_SECONDS
-    expect(ports[0], "OK", "set", "brief", "v", "ex", str(LIFETIME_SECONDS))
-    write(ports[0], "whole")
-    one_killed(cluster, ports)
-    two_killed(cluster, ports)
-    restarted(cluster, ports)
-    expired(ports, expires)
+def tour(cluster, addresses):
+    """Runs all steps in order."""
+    all_nodes_up(addresses)
+    expires = time.monotonic() + TTL_SECONDS
+    expect(addresses[0], "OK", "set", "expiring", "v", "ex", str(TTL_SECONDS))
+    write(addresses[0], "healthy")
+    one_killed(cluster, addresses)
+    two_killed(cluster, addresses)
+    restarted(cluster, addresses)
+    expired(addresses, expires)
 
 
-def three_ports(ports):
-    """set, get and del, each on another port."""
-    for i, port in enumerate(ports):
-        after, last = ports[(i + 1) % 3], ports[(i + 2) % 3]
-        expect(port, "OK", "set", f"k{i}", f"value {i}")
-        expect(after, f"value {i}", "get", f"k{i}")
-        expect(last, "1", "del", f"k{i}")
-        expect(port, "", "get", f"k{i}")
-        expect(port, "OK", "set", f"timed{i}", "v", "ex", "100")
-        left = int(cli(after, "ttl", f"timed{i}"))
-        check(97 <= left <= 100, f"TTL on another port is {left}")
-    done("set, get, del and `set k v ex` work on three ports, each seeing the others' writes")
+def all_nodes_up(addresses):
+    """Runs SET, GET and DEL on one key, each through a different node."""
+    for i, address in enumerate(addresses):
+        second, third = addresses[(i + 1) % 3], addresses[(i + 2) % 3]
+        expect(address, "OK", "set", f"k{i}", f"value {i}")
+        expect(second, f"value {i}", "get", f"k{i}")
+        expect(third, "1", "del", f"k{i}")
+        expect(address, "", "get", f"k{i}")
+        expect(address, "OK", "set", f"timed{i}", "v", "ex", "100")
+        ttl = int(cli(second, "ttl", f"timed{i}"))
+        check(97 <= ttl <= 100, f"the TTL on another node is {ttl}")
+    print_passed("set, get, del and `set k v ex` work on all three nodes, and each node reads the others' writes")
 
 
-def one_killed(cluster, ports):
-    """QUORUM keeps serving, without an error, from the moment of the kill."""
+def one_killed(cluster, addresses):
+    """QUORUM requests succeed without errors, even immediately after the kill."""
     cluster.kill(2)
-    for port in ports[:2]:
-        read(port, "whole")
-    write(ports[0], "degraded")
-    read(ports[1], "degraded")
-    expect(ports[1], "1", "incr", "counter")
-    expect(ports[0], "2", "incr", "counter")
-    done("one node killed: QUORUM serves every read and write")
+    for address in addresses[:2]:
+        read(address, "healthy")
+    write(addresses[0], "degraded")
+    read(addresses[1], "degraded")
+    expect(addresses[1], "1", "incr", "counter")
+    expect(addresses[0], "2", "incr", "counter")
+    print_passed("one node killed: QUORUM serves every read and write")
 
 
-def two_killed(cluster, ports):
-    """QUORUM is refused with a plain reason; ONE serves what is held."""
+def two_killed(cluster, addresses):
+    """QUORUM requests fail with a clear error. ONE still serves the keys that the remaining node stores."""
     cluster.kill(1)
-    wait_until("QUORUM is refused with UNAVAILABLE", lambda: refused(ports[0]), NOTICE_SECONDS)
-    reply = cli(ports[0], "get", "whole:0")
-    check(reply.startswith("UNAVAILABLE") and "needed 2" in reply, f"a read at QUORUM answers {reply!r}")
-    done(f"two nodes killed: QUORUM answers `{reply.strip()}`")
-    commands = ["CONSISTENCY ONE"] + [f"GET degraded:{i}" for i in range(KEYS)] + ["SET alone v", "GET alone"]
-    found = script(ports[0], commands)
-    check(found == ["OK", *(f"degraded {i}" for i in range(KEYS)), "OK", "v"], f"at ONE: {found[:5]}…")
-    done("ONE still serves reads and writes of keys held")
+    wait_until("QUORUM fails with UNAVAILABLE", lambda: is_unavailable(addresses[0]), DETECTION_SECONDS)
+    reply = cli(addresses[0], "get", "healthy:0")
+    check(reply.startswith("UNAVAILABLE") and "needed 2" in reply, f"a read at QUORUM returned {reply!r}")
+    print_passed(f"two nodes killed: QUORUM returned `{reply.strip()}`")
+    commands = ["CONSISTENCY ONE"] + [f"GET degraded:{i}" for i in range(KEY_COUNT)] + ["SET alone v", "GET alone"]
+    found = cli_batch(addresses[0], commands)
+    check(found == ["OK", *(f"degraded {i}" for i in range(KEY_COUNT)), "OK", "v"], f"at ONE: {found[:5]}…")
+    print_passed("ONE still serves reads and writes of the keys that the remaining node stores")
 
 
-def refused(port):
-    """Whether a write at QUORUM is refused as unavailable."""
-    return cli(port, "set", "refused", "v").startswith("UNAVAILABLE")
+def is_unavailable(address):
+    """Whether a write at QUORUM fails with UNAVAILABLE."""
+    return cli(address, "set", "refused", "v").startswith("UNAVAILABLE")
 
 
-def restarted(cluster, ports):
-    """Everything acknowledged is there on every port, also what a node missed."""
+def restarted(cluster, addresses):
+    """After restarts, every node returns all acknowledged writes, including those that it missed."""
     cluster.start(1)
     cluster.start(2)
-    wait_serving(cluster, ports)
-    for port in ports:
-        read(port, "whole")
-        read(port, "degraded")
-        expect(port, "2", "get", "counter")
-    write(ports[2], "healed")
-    read(ports[0], "healed")
+    wait_serving(cluster, addresses)
+    for address in addresses:
+        read(address, "healthy")
+        read(address, "degraded")
+        expect(address, "2", "get", "counter")
+    write(addresses[2], "healed")
+    read(addresses[0], "healed")
     for index in range(3):
-        cluster.processes[index].end()
-    done("nodes restarted: all data is there on every port")
+        cluster.processes[index].stop()
+    print_passed("nodes restarted: every node returns all data")
     for index in range(3):
         cluster.start(index)
-    wait_serving(cluster, ports)
-    for port in ports:
-        read(port, "whole")
-        read(port, "degraded")
-        read(port, "healed")
-    check(all(is_formed(port, 3) for port in ports), "the cluster is whole")
-    done("the whole cluster stopped with SIGTERM and started again: all data is there")
+    wait_serving(cluster, addresses)
+    for address in addresses:
+        read(address, "healthy")
+        read(address, "degraded")
+        read(address, "healed")
+    check(all(is_cluster_ready(address, 3) for address in addresses), "not every node reports a healthy cluster of three")
+    print_passed("the whole cluster stopped with SIGTERM and restarted: no data was lost")
 
 
-def wait_serving(cluster, ports):
-    """Waits until each node reports the cluster and all its workers have links to enough replicas to answer at QUORUM."""
+def wait_serving(cluster, addresses):
+    """Waits until the cluster is ready, and every worker of every node is connected to enough replicas for QUORUM."""
     cluster.wait_ready()
-    for port in ports:
-        wait_until(f"{port} serves QUORUM", lambda p=port: serves(p), NOTICE_SECONDS)
+    for address in addresses:
+        wait_until(f"{address} serves QUORUM", lambda p=address: serves_quorum(p), DETECTION_SECONDS)
 
 
-def serves(port):
-    """Whether QUORUM is served whichever worker is asked: connections go to the workers in turn."""
-    return all(cli(port, "get", "none") == "" for _ in range(2 * os.cpu_count()))
+def serves_quorum(address):
+    """Whether every worker of the node serves QUORUM reads. New connections are assigned to the workers round-robin."""
+    return all(cli(address, "get", "none") == "" for _ in range(2 * os.cpu_count()))
 
 
-def expired(ports, expires):
-    """The key with a lifetime has gone everywhere."""
+def expired(addresses, expires):
+    """The key with a TTL has expired on every node."""
     time.sleep(max(0.0, expires - time.monotonic()) + 0.1)
-    for port in ports:
-        expect(port, "0", "exists", "brief")
-    done(f"the key set with `ex {LIFETIME_SECONDS}` has expired, across restarts")
+    for address in addresses:
+        expect(address, "0", "exists", "expiring")
+    print_passed(f"the key set with `ex {TTL_SECONDS}` has expired, across restarts")
 
 
-class Broken(Exception):
-    """A claim that does not hold."""
+class CheckFailed(Exception):
+    """A check of the tour has failed."""
 
 
-def write(port, name):
-    """Sets `KEYS` keys of this name through one connection."""
-    replies = script(port, [f'SET {name}:{i} "{name} {i}"' for i in range(KEYS)])
-    check(replies == ["OK"] * KEYS, f"SET {name}:… on {port} answers {replies[:3]}…")
+def write(address, name):
+    """Writes the keys `name:0`, `name:1`, … through one connection."""
+    replies = cli_batch(address, [f'SET {name}:{i} "{name} {i}"' for i in range(KEY_COUNT)])
+    check(replies == ["OK"] * KEY_COUNT, f"SET {name}:… on {address} returned {replies[:3]}…")
 
 
-def read(port, name):
-    """Reads the keys of `write`."""
-    replies = script(port, [f"GET {name}:{i}" for i in range(KEYS)])
-    check(replies == [f"{name} {i}" for i in range(KEYS)], f"GET {name}:… on {port} answers {replies[:3]}…")
+def read(address, name):
+    """Checks the values of the keys that `write` has written."""
+    replies = cli_batch(address, [f"GET {name}:{i}" for i in range(KEY_COUNT)])
+    check(replies == [f"{name} {i}" for i in range(KEY_COUNT)], f"GET {name}:… on {address} returned {replies[:3]}…")
 
 
-def expect(port, reply, *command):
-    """Runs a command and fails unless it answers `reply`."""
-    answer = cli(port, *command)
-    check(answer == reply, f"`{' '.join(command)}` on {port}: expected {reply!r}, got {answer!r}")
+def expect(address, expected, *command):
+    """Runs a command, and fails unless its reply is `expected`."""
+    reply = cli(address, *command)
+    check(reply == expected, f"`{' '.join(command)}` on {address}: expected {expected!r}, got {reply!r}")
 
 
 def cli(address, *command):
-    """What `redis-cli command…` prints."""
+    """Runs one command with redis-cli, and returns its output."""
     return run_cli(address, list(command), None).strip()
 
 
-def script(address, commands):
-    """The lines that redis-cli prints for commands on its standard input."""
+def cli_batch(address, commands):
+    """Passes `commands` to redis-cli on standard input, and returns the output lines."""
     return run_cli(address, [], "\n".join(commands) + "\n").splitlines()
 
 
 def run_cli(address, command, stdin):
-    host, port = split(address)
-    done = subprocess.run(
+    host, port = split_address(address)
+    result = subprocess.run(
         ["redis-cli", "-h", host, "-p", str(port), *command],
         input=stdin, capture_output=True, text=True, timeout=CLI_SECONDS, check=False,
     )  # fmt: skip
-    check(not done.stderr.startswith("Could not connect"), f"{address}: {done.stderr.strip()}")
-    return done.stdout
+    check(not result.stderr.startswith("Could not connect"), f"{address}: {result.stderr.strip()}")
+    return result.stdout
 
 
-def check(holds, claim):
-    """Fails with `claim` unless it holds."""
-    if not holds:
-        raise Broken(claim)
+def check(condition, message):
+    """Fails with `message` unless `condition` is true."""
+    if not condition:
+        raise CheckFailed(message)
 
 
-def done(claim):
-    """Prints a claim that held."""
-    print(f"✓ {claim}", flush=True)
+def print_passed(message):
+    """Prints a step that has passed."""
+    print(f"✓ {message}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""A rolling upgrade under load, as docs/operations.md tells it: three nodes of one binary become three of another.
+"""Performs the rolling upgrade of docs/operations.md on a three-node cluster under load.
 
-Each mix of old and new nodes must serve, and show all that was acknowledged. In the end the replicas are equal, and a backup of the old
-binary is restored by the new one. The first check that fails raises.
+Every mix of old and new nodes must serve requests and return all acknowledged writes. At the end, the replicas must agree, and the new
+binary must restore a backup made by the old one. The first check that fails raises an exception.
 """
 
 import argparse
@@ -23,11 +23,11 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 WAIT_SECONDS = 60
 PAUSE_SECONDS = 0.02
 ROUNDS = 50
-"""So many in a row without an error, and a node counts as serving."""
+"""A node counts as serving after this many consecutive rounds of writes without an error."""
 SCRIPT = "return redis.call('SADD', KEYS[1], ARGV[1])"
 SHA = hashlib.sha1(SCRIPT.encode()).hexdigest()
 LIBRARY = "#!lua name=kept\nredis.register_function('seven', function() return 7 end)"
-# What only the old binary writes, and what reads it.
+# Pairs of writes, which only the old binary runs, and the reads that verify them.
 DATA = [
     ("SET string text", "GET string"),
     ("SET expiring text EX 86400", "PEXPIRETIME expiring"),
@@ -48,36 +48,36 @@ DATA = [
 
 
 class Writer(threading.Thread):
-    """Writes the numbers 0, 1, 2, … into keys of all kinds, through one node whenever that is there."""
+    """Writes the numbers 0, 1, 2, … to keys of all types through one node, and reconnects whenever the node restarts."""
 
     def __init__(self, address):
         super().__init__(daemon=True)
-        self.address, self.key, self.over = address, f"load:{address}", threading.Event()
-        self.begun, self.acked, self.in_a_row, self.error = 0, [], 0, None
+        self.address, self.key, self.stopped = address, f"load:{address}", threading.Event()
+        self.attempted, self.acked, self.consecutive, self.error = 0, [], 0, None
 
     def run(self):
-        """Goes on until all is over. What ends in an error may have been written, and is not sent again."""
-        while not self.over.wait(PAUSE_SECONDS):
+        """Writes until `stopped` is set. A round that fails may have been partly applied, and is not retried."""
+        while not self.stopped.wait(PAUSE_SECONDS):
             try:
                 with Resp(self.address, WAIT_SECONDS) as node:
                     node.call("AUTH", "app", "secret")
-                    while not self.over.wait(PAUSE_SECONDS):
-                        self._round(node, self.key, self.begun)
+                    while not self.stopped.wait(PAUSE_SECONDS):
+                        self._round(node, self.key, self.attempted)
             except (OSError, RespError) as error:
-                self.in_a_row, self.error = 0, error
+                self.consecutive, self.error = 0, error
 
     def _round(self, node, key, number):
-        self.begun += 1
-        ask(node, f"SET {key}:{number} {number}; INCR {key}:count; RPUSH {key}:list {number}")
-        ask(node, f"XADD {key}:stream * n {number}; EVALSHA {SHA} 1 {key}:set {number}")
-        ask(node, f"MULTI; HSET {key}:hash {number} 1; ZADD {key}:zset 1 {number}; EXEC")
+        self.attempted += 1
+        call_all(node, f"SET {key}:{number} {number}; INCR {key}:count; RPUSH {key}:list {number}")
+        call_all(node, f"XADD {key}:stream * n {number}; EVALSHA {SHA} 1 {key}:set {number}")
+        call_all(node, f"MULTI; HSET {key}:hash {number} 1; ZADD {key}:zset 1 {number}; EXEC")
         self.acked.append(number)
-        self.in_a_row += 1
+        self.consecutive += 1
 
     def check(self, node):
-        """`node` shows what was acknowledged so far, and nothing twice."""
+        """Asserts that `node` returns every write acknowledged so far, and that none was applied twice."""
         key, acked = self.key, set(self.acked)
-        shown = {
+        values_by_type = {
             "strings": filter(None, node.call("MGET", *(f"{key}:{number}" for number in acked))),
             "list": node.call("LRANGE", f"{key}:list", 0, -1),
             "stream": [fields[1] for _, fields in node.call("XRANGE", f"{key}:stream", "-", "+")],
@@ -85,33 +85,33 @@ class Writer(threading.Thread):
             "hash": node.call("HKEYS", f"{key}:hash"),
             "zset": node.call("ZRANGE", f"{key}:zset", 0, -1),
         }
-        for kind, values in shown.items():
+        for kind, values in values_by_type.items():
             numbers = list(map(int, values))
             assert not (lost := acked.difference(numbers)), f"{key}:{kind} has lost {sorted(lost)[:10]}"
-            assert len(numbers) == len(set(numbers)), f"{key}:{kind} has something twice"
+            assert len(numbers) == len(set(numbers)), f"{key}:{kind} has duplicates"
         count = int(node.call("GET", f"{key}:count") or 0)
-        assert len(acked) <= count <= self.begun, f"{key}:count is {count}, not {len(acked)} to {self.begun}"
+        assert len(acked) <= count <= self.attempted, f"{key}:count is {count}, expected {len(acked)} to {self.attempted}"
 
 
 def main():
-    """Runs it."""
+    """Runs the upgrade and all checks."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
-    parser.add_argument("--old", required=True, help="gyre binary to begin with")
-    parser.add_argument("--binary", default=default, help="gyre binary to end with (default: %(default)s)")
+    parser.add_argument("--old", required=True, help="gyre binary to upgrade from")
+    parser.add_argument("--binary", default=default, help="gyre binary to upgrade to (default: %(default)s)")
     options = parser.parse_args()
     with GyreCluster(options.old) as cluster:
-        data, backups = fill(cluster.addresses[0]), os.path.join(cluster.directory, "backups")
+        data, backups = populate(cluster.addresses[0]), os.path.join(cluster.directory, "backups")
         gyre(cluster, 0, "backup", backups).check_returncode()
         cluster.binary = os.path.abspath(options.binary)
         with load(cluster) as writers:
-            wait_served(writers)
+            wait_serving(writers)
             for index in range(len(writers)):
-                replace(cluster, index, writers)
+                upgrade_node(cluster, index, writers)
                 check(cluster, data, writers)
-                acked, begun = sum(len(each.acked) for each in writers), sum(each.begun for each in writers)
-                print(f"{index + 1} of 3 nodes are new: {acked} of {begun} rounds acknowledged, none lost", flush=True)
-        print(f"the replicas of {wait_equal(cluster)} keys are equal", flush=True)
+                acked, attempted = sum(len(writer.acked) for writer in writers), sum(writer.attempted for writer in writers)
+                print(f"{index + 1} of 3 nodes upgraded: {acked} of {attempted} rounds acknowledged, none lost", flush=True)
+        print(f"the replicas of {repair_and_compare(cluster)} keys are equal", flush=True)
         check(cluster, data, writers)
         with GyreCluster(options.binary, nodes=1) as restored:
             gyre(restored, 0, "restore", backups).check_returncode()
@@ -120,22 +120,22 @@ def main():
     print("the old backup is restored: ok")
 
 
-def ask(node, commands):
-    """The replies to commands that semicolons divide."""
+def call_all(node, commands):
+    """Sends semicolon-separated commands, and returns their replies."""
     return [node.call(*command.split()) for command in commands.split(";")]
 
 
-def gyre(cluster, index, *words):
+def gyre(cluster, index, *args):
     """Runs a `gyre` command against node `index`."""
-    command = [cluster.binary, *words, "--port", str(cluster.ports[index])]
+    command = [cluster.binary, *args, "--port", str(cluster.ports[index])]
     return subprocess.run(command, stdout=subprocess.DEVNULL, timeout=WAIT_SECONDS, check=False)
 
 
-def fill(address):
-    """Writes the data, and answers how it reads."""
+def populate(address):
+    """Writes the test data, and returns the result of reading it back."""
     with Resp(address, WAIT_SECONDS) as node:
         for commands, _ in DATA:
-            ask(node, commands)
+            call_all(node, commands)
         node.call("SCRIPT", "LOAD", SCRIPT)
         node.call("FUNCTION", "LOAD", LIBRARY)
         for value in ("tea", "milk"):
@@ -144,65 +144,67 @@ def fill(address):
 
 
 def read(node):
-    """What `node` shows of the data, by command."""
+    """Reads the test data from `node`. Returns the replies by command."""
     reads = [commands for _, commands in DATA] + [f"SCRIPT EXISTS {SHA}", "FCALL seven 0"]
-    return {commands: ask(node, commands) for commands in reads} | {"VC.GET": node.call("VC.GET", "siblings")[1]}
+    return {commands: call_all(node, commands) for commands in reads} | {"VC.GET": node.call("VC.GET", "siblings")[1]}
 
 
 @contextlib.contextmanager
 def load(cluster):
-    """A writer at each node. After a failure it prints what they and the nodes have said last."""
+    """Runs one writer per node. On failure, prints the nodes' logs and each writer's last error."""
     writers = [Writer(address) for address in cluster.addresses]
     for writer in writers:
         writer.start()
     try:
         yield writers
     except Exception:
-        print(cluster.logs(), *(f"{each.address}: last error: {each.error}" for each in writers), sep="\n")
+        print(cluster.logs(), *(f"{writer.address}: last error: {writer.error}" for writer in writers), sep="\n")
         raise
     finally:
         for writer in writers:
-            writer.over.set()
+            writer.stopped.set()
             writer.join()
 
 
-def replace(cluster, index, writers):
-    """Stops a node, and starts it with the cluster's binary. Meanwhile each quorum needs both others, whatever their versions."""
+def upgrade_node(cluster, index, writers):
+    """Stops a node and restarts it with `cluster.binary`. While it is down, every quorum needs both other nodes, whatever their
+    versions.
+    """
     can_stop = lambda: gyre(cluster, index, "status", "--can-stop").returncode == 0  # noqa: E731
-    wait_until(f"node {index} may stop", can_stop, WAIT_SECONDS, every_s=1)
-    cluster.processes[index].end()
-    assert cluster.processes[index].child.returncode == 0, f"node {index} has not stopped in good order"
-    wait_served(writers[:index] + writers[index + 1 :])
+    wait_until(f"node {index} can be stopped safely", can_stop, WAIT_SECONDS, interval_s=1)
+    cluster.processes[index].stop()
+    assert cluster.processes[index].child.returncode == 0, f"node {index} did not shut down cleanly"
+    wait_serving(writers[:index] + writers[index + 1 :])
     cluster.start(index)
     cluster.wait_ready()
-    wait_served(writers)
+    wait_serving(writers)
 
 
-def wait_served(writers):
-    """Waits until each has had `ROUNDS` more."""
+def wait_serving(writers):
+    """Waits until each writer has completed `ROUNDS` more consecutive rounds."""
     for writer, before in [(writer, len(writer.acked)) for writer in writers]:
-        is_served = lambda w=writer, b=before: min(w.in_a_row, len(w.acked) - b) >= ROUNDS  # noqa: E731
-        wait_until(f"{writer.address} serves", is_served, WAIT_SECONDS)
+        is_serving = lambda w=writer, b=before: min(w.consecutive, len(w.acked) - b) >= ROUNDS  # noqa: E731
+        wait_until(f"{writer.address} serves requests", is_serving, WAIT_SECONDS)
 
 
 def wait_for_user(cluster):
-    """Users that were restored hold within a second."""
+    """Waits for the restored ACL user, which takes effect within a second."""
     with Resp(cluster.addresses[0], WAIT_SECONDS) as node:
-        wait_until("the user is back", lambda: b"app" in node.call("ACL", "USERS"), WAIT_SECONDS)
+        wait_until("the user is restored", lambda: b"app" in node.call("ACL", "USERS"), WAIT_SECONDS)
 
 
 def check(cluster, data, writers):
-    """Every node shows the data, and what the writers were promised."""
+    """Asserts that every node returns the test data and all of the writers' acknowledged writes."""
     for address in cluster.addresses:
         with Resp(address, WAIT_SECONDS) as node:
-            for commands, shown in read(node).items():
-                assert shown == data[commands], f"{address}: {commands}: {shown!s:.200}, not {data[commands]!s:.200}"
+            for commands, actual in read(node).items():
+                assert actual == data[commands], f"{address}: {commands}: {actual!s:.200}, expected {data[commands]!s:.200}"
             for writer in writers:
                 writer.check(node)
 
 
-def wait_equal(cluster):
-    """Has all replicas compared, and waits until those of each key agree. Answers how many keys there are."""
+def repair_and_compare(cluster):
+    """Runs a full repair, and waits until the replicas of every key agree. Returns the number of keys."""
     gyre(cluster, 0, "repair", "--all").check_returncode()
     with Resp(cluster.addresses[0], WAIT_SECONDS) as node:
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Asks a node over HTTP for whatever its own OpenAPI document allows, and for what it does not (schemathesis).
+"""Tests a node's HTTP API with schemathesis, which generates valid and invalid requests from the node's OpenAPI document.
 
-Exits non-zero if an answer is not one that the document names, or if the node fails.
+Exits non-zero if a response does not match the document, or if the node exits.
 """
 
 import argparse
@@ -25,23 +25,23 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--examples", type=int, default=40, help="for each operation (default: %(default)s)")
+    parser.add_argument("--examples", type=int, default=40, help="number of requests per API operation (default: %(default)s)")
     options = parser.parse_args()
     schemathesis = os.path.join(os.path.dirname(packages.python()), "schemathesis")
     [port] = free_ports(1)
-    run = [
+    command = [
         schemathesis, "run", f"http://127.0.0.1:{port}/openapi.json",
         "--seed", "1", "--max-examples", str(options.examples),
         "--phases", "examples,coverage,fuzzing", "--continue-on-failure",
-        # What is allowed may still be refused: If-Match, where no key is.
+        # A valid request may still be rejected, such as one with If-Match for a missing key.
         "--exclude-checks", "positive_data_acceptance",
     ]  # fmt: skip
     with (
-        GyreCluster(options.binary, nodes=1, extra=("--http-port", str(port))) as cluster,
+        GyreCluster(options.binary, nodes=1, extra_flags=("--http-port", str(port))) as cluster,
         tempfile.TemporaryDirectory() as directory,
     ):
-        done = subprocess.run(run, cwd=directory, timeout=RUN_SECONDS, check=False)
-        return done.returncode if cluster.processes[0].running() else 1
+        result = subprocess.run(command, cwd=directory, timeout=RUN_SECONDS, check=False)
+        return result.returncode if cluster.processes[0].running() else 1
 
 
 if __name__ == "__main__":

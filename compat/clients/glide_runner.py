@@ -1,6 +1,6 @@
-"""valkey-glide (the asyncio Python client over its Rust core): the shared workload, plain and cluster.
+"""The runner for valkey-glide, an asyncio Python client with a Rust core: the shared test cases in standalone and cluster mode.
 
-It speaks RESP3, multiplexes one connection per node and answers bytes everywhere.
+The client uses RESP3, multiplexes one connection per node, and returns strings as bytes.
 """
 
 import asyncio
@@ -15,8 +15,8 @@ from glide import (
     RangeByScore, RequestError, ScoreBoundary,
 )  # fmt: skip
 
-from harness.resp import split
-from harness.runner import between, equal, pattern, run
+from harness.resp import split_address
+from harness.runner import between, equal, patterned_bytes, run
 
 TIMEOUT_MS = 30_000
 NX, XX = ConditionalChange.ONLY_IF_DOES_NOT_EXIST, ConditionalChange.ONLY_IF_EXISTS
@@ -24,8 +24,8 @@ NX, XX = ConditionalChange.ONLY_IF_DOES_NOT_EXIST, ConditionalChange.ONLY_IF_EXI
 
 @contextlib.asynccontextmanager
 async def client(job, address=None, database=None):
-    """A client of the kind that the job names, closed at the end."""
-    host, port = split(address or job.entry)
+    """Opens the kind of client that the job names, and closes it on exit."""
+    host, port = split_address(address or job.entry)
     retry = BackoffStrategy(num_of_retries=5, factor=20, exponent_base=2)
     options = {"request_timeout": TIMEOUT_MS, "reconnect_strategy": retry, "client_name": "compat"}
     nodes = [NodeAddress(host, port)]
@@ -41,22 +41,22 @@ async def client(job, address=None, database=None):
 
 
 def is_cluster(job):
-    """Whether the job's client is the cluster driver."""
+    """Whether the job tests a cluster client."""
     return job.client == "glide-cluster"
 
 
 async def batch(r, commands, raise_on_error=True):
-    """The replies of a pipeline (a batch that is not atomic)."""
+    """Sends `commands` as a pipeline (a non-atomic batch), and returns the replies."""
     queue = ClusterBatch(is_atomic=False) if isinstance(r, GlideClusterClient) else Batch(is_atomic=False)
     for command in commands:
         queue.custom_command([str(part) for part in command])
     return await r.exec(queue, raise_on_error=raise_on_error)
 
 
-async def raises(awaited, text):
+async def raises(awaitable, text):
     """Fails unless the reply is an error that contains `text`."""
     try:
-        reply = await awaited
+        reply = await awaitable
     except RequestError as error:
         if text not in str(error):
             raise AssertionError(f"expected an error {text!r}, got {error}") from error
@@ -65,13 +65,13 @@ async def raises(awaited, text):
 
 
 async def connect_case(job):
-    """PING, ECHO, INFO; a cluster driver can ask each node."""
+    """PING, ECHO and INFO. A cluster client must reach every node."""
     async with client(job) as r:
         equal(await r.ping(), b"PONG")
         equal(await r.echo("a\r\nb ✓"), "a\r\nb ✓".encode())
         if is_cluster(job):
             for node in job.nodes:
-                equal(await r.ping(route=ByAddressRoute(*split(node))), b"PONG")
+                equal(await r.ping(route=ByAddressRoute(*split_address(node))), b"PONG")
             return
         info = (await r.info()).decode()
         equal("redis_version:7." in info, True, "redis_version:7 in INFO")
@@ -81,7 +81,7 @@ async def connect_case(job):
 
 async def set_case(job):
     """Every option of SET."""
-    key, at = job.key("set", "k"), int(time.time()) + 200
+    key, expires_at = job.key("set", "k"), int(time.time()) + 200
     seconds, millis = (lambda n: ExpirySet(ExpiryType.SEC, n)), (lambda n: ExpirySet(ExpiryType.MILLSEC, n))
     async with client(job) as r:
         equal(await r.set(key, "1"), "OK")
@@ -90,12 +90,12 @@ async def set_case(job):
         between(await r.ttl(key), 98, 100, "TTL after EX 100")
         equal(await r.set(key, "3", expiry=millis(100_000)), "OK")
         between(await r.pttl(key), 98_000, 100_000, "PTTL after PX 100000")
-        equal(await r.set(key, "4", expiry=ExpirySet(ExpiryType.UNIX_SEC, at)), "OK")
-        equal(await r.expiretime(key), at)
-        equal(await r.set(key, "5", expiry=ExpirySet(ExpiryType.UNIX_MILLSEC, at * 1000 + 7)), "OK")
-        equal(await r.pexpiretime(key), at * 1000 + 7)
+        equal(await r.set(key, "4", expiry=ExpirySet(ExpiryType.UNIX_SEC, expires_at)), "OK")
+        equal(await r.expiretime(key), expires_at)
+        equal(await r.set(key, "5", expiry=ExpirySet(ExpiryType.UNIX_MILLSEC, expires_at * 1000 + 7)), "OK")
+        equal(await r.pexpiretime(key), expires_at * 1000 + 7)
         equal(await r.set(key, "6", expiry=ExpirySet(ExpiryType.KEEP_TTL, None)), "OK")
-        equal(await r.pexpiretime(key), at * 1000 + 7, "PEXPIRETIME after KEEPTTL")
+        equal(await r.pexpiretime(key), expires_at * 1000 + 7, "PEXPIRETIME after KEEPTTL")
         equal(await r.set(key, "7", conditional_set=NX), None, "SET NX of a present key")
         equal(await r.set(key, "8", conditional_set=XX), "OK")
         equal(await r.ttl(key), -1, "TTL after a plain SET")
@@ -144,8 +144,8 @@ async def collections_case(job):
     names = ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     async with client(job) as r:
-        for fill, key in zip((hashes, sets, sorted_sets, lists), keys):
-            await fill(r, key, f"{key}:other")
+        for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
+            await check_type(r, key, f"{key}:other")
         equal([await r.type(key) for key in keys], [name.encode() for name in names])
         equal(await r.expire(keys[0], 100), True)
         between(await r.ttl(keys[0]), 98, 100, "TTL of a hash")
@@ -156,23 +156,23 @@ async def collections_case(job):
 
 
 async def hashes(r, key, _):
-    """Leaves a hash."""
-    equal(await r.hset(key, {"a": "1", "b": "2", "c": "drei"}), 3)
+    """Tests hash commands, and leaves a hash at `key`."""
+    equal(await r.hset(key, {"a": "1", "b": "2", "c": "text"}), 3)
     equal(await r.hget(key, "b"), b"2")
     equal(await r.hget(key, "none"), None)
-    equal(await r.hmget(key, ["a", "none", "c"]), [b"1", None, b"drei"])
-    equal(await r.hgetall(key), {b"a": b"1", b"b": b"2", b"c": b"drei"})
+    equal(await r.hmget(key, ["a", "none", "c"]), [b"1", None, b"text"])
+    equal(await r.hgetall(key), {b"a": b"1", b"b": b"2", b"c": b"text"})
     equal(await r.hincrby(key, "b", 40), 42)
     equal(await r.hincrbyfloat(key, "a", 0.25), 1.25)
     equal(await r.hdel(key, ["a", "none"]), 1)
     equal(await r.hexists(key, "a"), False)
     equal(await r.hlen(key), 2)
     cursor, page = await r.hscan(key, "0", count=100)
-    equal((cursor, dict(zip(page[::2], page[1::2]))), (b"0", {b"b": b"42", b"c": b"drei"}))
+    equal((cursor, dict(zip(page[::2], page[1::2]))), (b"0", {b"b": b"42", b"c": b"text"}))
 
 
 async def sets(r, key, other):
-    """Leaves a set and another one."""
+    """Tests set commands, and leaves sets at `key` and `other`."""
     equal(await r.sadd(key, ["a", "b", "c"]), 3)
     equal(await r.sadd(key, ["c"]), 0)
     equal(await r.smembers(key), {b"a", b"b", b"c"})
@@ -187,7 +187,7 @@ async def sets(r, key, other):
 
 
 async def sorted_sets(r, key, other):
-    """Leaves a sorted set and another one."""
+    """Tests sorted set commands, and leaves sorted sets at `key` and `other`."""
     equal(await r.zadd(key, {"a": 1, "b": 2, "c": 3.5}), 3)
     equal(await r.zrange_withscores(key, RangeByIndex(0, -1)), {b"a": 1.0, b"b": 2.0, b"c": 3.5})
     above = RangeByScore(ScoreBoundary(1, is_inclusive=False), InfBound.POS_INF)
@@ -203,7 +203,7 @@ async def sorted_sets(r, key, other):
 
 
 async def lists(r, key, other):
-    """Leaves a list of one element and another one."""
+    """Tests list commands, and leaves one-element lists at `key` and `other`."""
     equal(await r.rpush(key, ["b", "c", "d"]), 3)
     equal(await r.lpush(key, ["a"]), 4)
     equal(await r.lrange(key, 0, -1), [b"a", b"b", b"c", b"d"])
@@ -218,18 +218,18 @@ async def lists(r, key, other):
 
 
 async def binary_case(job):
-    """Every byte in a value and in a key."""
-    every = bytes(range(256)) + b"\r\n$5\r\n\x00"
-    key = job.key("binary").encode() + every
+    """Keys and values may contain every byte value."""
+    all_bytes = bytes(range(256)) + b"\r\n$5\r\n\x00"
+    key = job.key("binary").encode() + all_bytes
     async with client(job) as r:
-        equal(await r.set(key, every), "OK")
-        equal(await r.get(key), every)
-        equal(await r.strlen(key), len(every))
+        equal(await r.set(key, all_bytes), "OK")
+        equal(await r.get(key), all_bytes)
+        equal(await r.strlen(key), len(all_bytes))
         equal(await r.delete([key]), 1)
 
 
 async def empty_case(job):
-    """An empty value is a value; a missing one is nil."""
+    """An empty string is distinct from the nil of a missing key."""
     key = job.key("empty")
     async with client(job) as r:
         equal(await r.get(key), None)
@@ -251,11 +251,11 @@ async def unicode_case(job):
 
 
 async def big_value(job, case, size):
-    """A value of `size` bytes comes back as it went."""
-    key, value = job.key(case), pattern(size)
+    """A value of `size` bytes is read back unchanged."""
+    key, value = job.key(case), patterned_bytes(size)
     async with client(job) as r:
         equal(await r.set(key, value), "OK")
-        equal(await r.get(key) == value, True, "the value comes back")
+        equal(await r.get(key) == value, True, "GET returns the value unchanged")
         equal(await r.strlen(key), size)
         equal(await r.delete([key]), 1)
 
@@ -271,9 +271,9 @@ async def large_value(job):
 
 
 async def pipeline_case(job):
-    """`many` commands in one batch, answered in order; a failing one leaves the others alone."""
+    """A batch of `job.many` commands gets its replies in order. A command that fails does not affect the others."""
     half = job.many // 2
-    keys = [job.spread("pipeline", i) for i in range(half)]
+    keys = [job.untagged_key("pipeline", i) for i in range(half)]
     async with client(job) as r:
         commands = [each for i, key in enumerate(keys) for each in (("SET", key, i), ("GET", key))]
         replies = await batch(r, commands)
@@ -282,19 +282,19 @@ async def pipeline_case(job):
         key = job.key("pipeline", "mixed")
         replies = await batch(r, [("SET", key, "text"), ("INCR", key), ("GET", key)], raise_on_error=False)
         equal(replies[0], "OK")
-        equal(isinstance(replies[1], RequestError), True, "INCR of text fails in its place")
+        equal(isinstance(replies[1], RequestError), True, "only the INCR of a non-number fails")
         equal(replies[2], b"text")
         equal(sum(await batch(r, [("DEL", each) for each in [*keys, key]])), half + 1, "deleted")
 
 
 async def expiry_case(job):
-    """Keys go when their time comes; the EXPIRE family with its conditions."""
-    key, at = job.key("expiry"), int(time.time()) + 500
+    """Keys expire on time, and the EXPIRE commands honor their conditions."""
+    key, expires_at = job.key("expiry"), int(time.time()) + 500
     async with client(job) as r:
         equal(await r.set(key, "v", expiry=ExpirySet(ExpiryType.MILLSEC, 300)), "OK")
-        end = time.monotonic() + 3
+        deadline = time.monotonic() + 3
         while await r.get(key) is not None:
-            between(time.monotonic(), 0, end, "the key has not expired by")
+            between(time.monotonic(), 0, deadline, "time while waiting for the key to expire")
             await asyncio.sleep(0.02)
         equal(await r.ttl(key), -2)
         equal(await r.expire(key, 10), False)
@@ -304,10 +304,10 @@ async def expiry_case(job):
         equal(await r.expire(key, 50, ExpireOptions.NewExpiryGreaterThanCurrent), False)
         equal(await r.pexpire(key, 50_000, ExpireOptions.NewExpiryLessThanCurrent), True)
         between(await r.pttl(key), 48_000, 50_000, "PTTL after PEXPIRE LT")
-        equal(await r.expireat(key, at), True)
-        equal(await r.expiretime(key), at)
-        equal(await r.pexpireat(key, at * 1000 + 5), True)
-        equal(await r.pexpiretime(key), at * 1000 + 5)
+        equal(await r.expireat(key, expires_at), True)
+        equal(await r.expiretime(key), expires_at)
+        equal(await r.pexpireat(key, expires_at * 1000 + 5), True)
+        equal(await r.pexpiretime(key), expires_at * 1000 + 5)
         equal(await r.persist(key), True)
         equal(await r.ttl(key), -1)
         equal(await r.expire(key, -1), True)
@@ -315,7 +315,7 @@ async def expiry_case(job):
 
 
 async def counters_case(job):
-    """INCR and its family, also a thousand at once."""
+    """INCR and related commands, including 500 concurrent increments."""
     key = job.key("counters")
     async with client(job) as r:
         equal(await r.incr(key), 1)
@@ -327,18 +327,18 @@ async def counters_case(job):
         await raises(r.incr(key), "overflow")
         equal(await r.delete([key]), 1)
         replies = await asyncio.gather(*(r.incr(key) for _ in range(500)))
-        equal(sorted(replies), list(range(1, 501)), "five hundred INCR at once")
+        equal(sorted(replies), list(range(1, 501)), "500 concurrent INCRs")
         equal(await r.delete([key]), 1)
 
 
 async def mget_case(job):
-    """MSET and MGET of keys in many slots (the cluster driver splits them); MSETNX of one slot."""
-    keys = [job.spread("mget", i) for i in range(100)]
+    """MSET and MGET on keys in many slots, which the cluster client splits by slot. MSETNX on keys in one slot."""
+    keys = [job.untagged_key("mget", i) for i in range(100)]
     a, b = job.key("mget", "a"), job.key("mget", "b")
     async with client(job) as r:
         equal(await r.mset({key: f"v{i}" for i, key in enumerate(keys)}), "OK")
         equal(await r.mget(keys), [f"v{i}".encode() for i in range(100)])
-        equal(await r.mget([keys[0], job.spread("mget", "none"), keys[0]]), [b"v0", None, b"v0"])
+        equal(await r.mget([keys[0], job.untagged_key("mget", "none"), keys[0]]), [b"v0", None, b"v0"])
         equal(await r.msetnx({a: "x", b: "y"}), True)
         equal(await r.msetnx({a: "z"}), False)
         equal(await r.delete([*keys, a, b]), 102)
@@ -346,7 +346,7 @@ async def mget_case(job):
 
 async def del_exists_case(job):
     """The counts of DEL, UNLINK, EXISTS and TOUCH."""
-    a, b, c, none = (job.spread("del", i) for i in ("a", "b", "c", "none"))
+    a, b, c, none = (job.untagged_key("del", i) for i in ("a", "b", "c", "none"))
     async with client(job) as r:
         await r.mset({a: "1", b: "2", c: "3"})
         equal(await r.exists([a, b, c, none]), 3)
@@ -359,19 +359,19 @@ async def del_exists_case(job):
 
 
 async def scan_case(job):
-    """SCAN finds each of `many` keys (a cluster driver asks every primary and may see a key twice)."""
-    expected = {job.spread("scan", i).encode() for i in range(job.many)}
+    """SCAN finds all of `job.many` keys. A cluster client scans every node, so it may see a key more than once."""
+    expected = {job.untagged_key("scan", i).encode() for i in range(job.many)}
     async with client(job) as r:
         await batch(r, [("SET", key.decode(), "v") for key in expected])
-        found = await scan_all(r, job.spread("scan", "*"))
+        found = await scan_all(r, job.untagged_key("scan", "*"))
         equal(set(found) == expected, True, f"the {len(set(found))} keys found are the keys written")
         if not is_cluster(job):
-            equal(len(found), len(expected), "keys found, with repetitions")
+            equal(len(found), len(expected), "keys found, including duplicates")
         equal(sum(await batch(r, [("UNLINK", key.decode()) for key in expected])), len(expected), "unlinked")
 
 
 async def scan_all(r, match):
-    """Every key that a whole scan returns; at most 100,000 pages."""
+    """Returns the keys of a complete scan. Fails after 100,000 pages."""
     cursor = ClusterScanCursor() if isinstance(r, GlideClusterClient) else b"0"
     found = []
     for _ in range(100_000):
@@ -383,7 +383,7 @@ async def scan_all(r, match):
 
 
 async def errors_case(job):
-    """Redis's error texts, and a connection that goes on after each."""
+    """Error messages match Redis's, and the connection remains usable after each error."""
     key = job.key("errors")
     async with client(job) as r:
         await r.set(key, "text")
@@ -399,11 +399,11 @@ async def errors_case(job):
 
 def route(job, r):
     """Options that send a command to the entry node."""
-    return {"route": ByAddressRoute(*split(job.entry))} if isinstance(r, GlideClusterClient) else {}
+    return {"route": ByAddressRoute(*split_address(job.entry))} if isinstance(r, GlideClusterClient) else {}
 
 
 async def unknown_case(job):
-    """An unknown command is an error reply; the connection stays the same."""
+    """An unknown command gets an error reply, and the connection stays open."""
     async with client(job) as r:
         before = await r.client_id(**route(job, r))
         await raises(r.custom_command(["FOO.BAR", "x"], **route(job, r)), "unknown command")
@@ -412,7 +412,7 @@ async def unknown_case(job):
 
 
 async def reconnect_case(job):
-    """After CLIENT KILL of its own connection the client works again by itself, on a new connection."""
+    """The client reconnects automatically after CLIENT KILL closes its connection."""
     async with client(job) as r:
         before = await r.client_id(**route(job, r))
         kill = ["CLIENT", "KILL", "ID", str(before), "SKIPME", "no"]
@@ -424,20 +424,20 @@ async def reconnect_case(job):
         equal(await r.delete([key]), 1)
 
 
-async def eventually(ask):
-    """The answer, asked again for five seconds at most while the connection is gone."""
-    end = time.monotonic() + 5
+async def eventually(request):
+    """Returns the result of `request()`, and retries for up to five seconds while the client is disconnected."""
+    deadline = time.monotonic() + 5
     while True:
         try:
-            return await ask()
+            return await request()
         except (glide.ConnectionError, RequestError):
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise
             await asyncio.sleep(0.05)
 
 
 async def databases_case(job):
-    """SELECT separates keys; FLUSHDB empties one database (only where the servers belong to the run)."""
+    """Databases have separate keys, and FLUSHDB empties only one. FLUSHDB is tested only with `--flush`."""
     key = job.key("databases")
     async with client(job) as zero, client(job, database=9) as nine:
         await zero.set(key, "0")
@@ -453,11 +453,11 @@ async def databases_case(job):
 
 
 async def nodes_case(job):
-    """What one node acknowledged every node answers."""
+    """A write acknowledged by one node is visible on every node."""
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(client(job, address)) for address in job.nodes]
         for i, writer in enumerate(clients):
-            key = job.spread("nodes", i)
+            key = job.untagged_key("nodes", i)
             equal(await writer.set(key, str(i)), "OK")
             equal([await reader.get(key) for reader in clients], [str(i).encode()] * len(clients))
             equal(await clients[i - 1].delete([key]), 1)

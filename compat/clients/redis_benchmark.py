@@ -1,8 +1,8 @@
-"""redis-benchmark: short runs of its main tests; it must end with status 0 and print no error."""
+"""The runner for redis-benchmark: short runs of its main tests, which must exit with status 0 and print no errors."""
 
 import subprocess
 
-from harness.resp import split
+from harness.resp import split_address
 from harness.runner import run
 
 TESTS = "ping,set,get,incr,mset"
@@ -12,30 +12,30 @@ SECONDS = 35
 
 def benchmark(address, requests, *options):
     """Runs redis-benchmark and fails unless every test was measured without an error line."""
-    host, port = split(address)
+    host, port = split_address(address)
     command = ["redis-benchmark", "-h", host, "-p", str(port), "-n", str(requests), "-q", "--csv"]
     command += ["-r", "1000", *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
-    text = done.stdout + done.stderr
-    if done.returncode != 0:
-        raise AssertionError(f"status {done.returncode}: {text[-300:]}")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
+    text = result.stdout + result.stderr
+    if result.returncode != 0:
+        raise AssertionError(f"status {result.returncode}: {text[-300:]}")
     for line in text.splitlines():
         if "error" in line.lower() or "WARNING" in line:
-            raise AssertionError(f"an error line: {line}")
-    measured = [line.split('","')[0].strip('"') for line in done.stdout.splitlines() if line.startswith('"')]
-    expected = ["test"] + [name for name in EXPECTED if wanted(name, options)]
-    if measured != expected:  # with the line of column names
+            raise AssertionError(f"redis-benchmark reported: {line}")
+    measured = [line.split('","')[0].strip('"') for line in result.stdout.splitlines() if line.startswith('"')]
+    expected = ["test"] + [name for name in EXPECTED if is_selected(name, options)]
+    if measured != expected:  # "test" is the CSV header
         raise AssertionError(f"measured {measured}, expected {expected}")
 
 
-def wanted(name, options):
-    """Whether this test is among those asked for with `-t`."""
+def is_selected(name, options):
+    """Whether the `-t` option selects the test `name`."""
     tests = options[options.index("-t") + 1].split(",")
     return name.split("_")[0].split(" ")[0].lower() in tests
 
 
 def requests(job):
-    """How many requests per test."""
+    """The base number of requests per test."""
     return job.many
 
 
@@ -45,7 +45,7 @@ def plain(job):
 
 
 def pipelined(job):
-    """Sixteen requests at a time."""
+    """Pipelines of sixteen requests."""
     benchmark(job.entry, requests(job) * 2, "-t", TESTS, "-P", "16")
 
 
@@ -60,7 +60,7 @@ def threads(job):
 
 
 def cluster(job):
-    """As a cluster client, which finds the nodes through CLUSTER NODES; it has no PING and MSET there."""
+    """Cluster mode, which discovers the nodes with CLUSTER NODES. PING and MSET are not run in this mode."""
     benchmark(job.cluster_entry, requests(job) // 2, "-t", "set,get,incr", "--cluster")
 
 

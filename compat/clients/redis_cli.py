@@ -1,38 +1,38 @@
-"""redis-cli: the shared workload as commands of a shell, and the modes that users know it for."""
+"""The runner for redis-cli: the shared test cases as command lines, plus its special modes such as `--pipe` and `--bigkeys`."""
 
 import os
 import subprocess
 import time
 
-from harness.resp import encode, split
-from harness.runner import between, equal, pattern, run
+from harness.resp import encode, split_address
+from harness.runner import between, equal, patterned_bytes, run
 from harness.terminal import Terminal
 
 SECONDS = 35
 
 
 class Cli:
-    """redis-cli towards one node; every call is a process of its own."""
+    """Runs redis-cli against one node. Each call starts a new process."""
 
     def __init__(self, address, *options):
-        host, port = split(address)
+        host, port = split_address(address)
         self.command = ["redis-cli", "-h", host, "-p", str(port), *options]
 
     def raw(self, *arguments, stdin=None, status=0):
-        """What `redis-cli arguments…` prints, as bytes; fails on another exit status."""
+        """Runs `redis-cli arguments…` and returns its output as bytes. Fails unless the exit status is `status`."""
         source = {"input": stdin} if stdin is not None else {"stdin": subprocess.DEVNULL}
         command = self.command + [each if isinstance(each, bytes) else str(each) for each in arguments]
-        done = subprocess.run(command, capture_output=True, timeout=SECONDS, check=False, **source)
-        if done.returncode != status:
-            raise AssertionError(f"status {done.returncode} of {arguments!r:.100}: {done.stderr!r} {done.stdout!r:.200}")
-        return done.stdout
+        result = subprocess.run(command, capture_output=True, timeout=SECONDS, check=False, **source)
+        if result.returncode != status:
+            raise AssertionError(f"status {result.returncode} of {arguments!r:.100}: {result.stderr!r} {result.stdout!r:.200}")
+        return result.stdout
 
     def __call__(self, *arguments, **options):
-        """The same as text without the newline at the end."""
+        """Like `raw`, but returns text without the final newline."""
         return self.raw(*arguments, **options).decode().removesuffix("\n")
 
     def lines(self, *commands):
-        """The output lines of commands given to one process on its standard input."""
+        """Passes `commands` to one process on standard input, and returns the output lines."""
         return self.raw(stdin="\n".join(commands).encode() + b"\n").decode().splitlines()
 
 
@@ -52,19 +52,19 @@ def connect(job):
 def set_options(job):
     """Every option of SET."""
     cli, key = Cli(job.entry), job.key("set", "k")
-    at = int(time.time()) + 200
+    expires_at = int(time.time()) + 200
     equal(cli("SET", key, "1"), "OK")
     equal(cli("TTL", key), "-1")
     equal(cli("SET", key, "2", "EX", 100), "OK")
     between(int(cli("TTL", key)), 97, 100, "TTL after EX")
     equal(cli("SET", key, "3", "PX", 100_000), "OK")
     between(int(cli("PTTL", key)), 97_000, 100_000, "PTTL after PX")
-    equal(cli("SET", key, "4", "EXAT", at), "OK")
-    equal(cli("EXPIRETIME", key), str(at))
-    equal(cli("SET", key, "5", "PXAT", at * 1000 + 7), "OK")
-    equal(cli("PEXPIRETIME", key), str(at * 1000 + 7))
+    equal(cli("SET", key, "4", "EXAT", expires_at), "OK")
+    equal(cli("EXPIRETIME", key), str(expires_at))
+    equal(cli("SET", key, "5", "PXAT", expires_at * 1000 + 7), "OK")
+    equal(cli("PEXPIRETIME", key), str(expires_at * 1000 + 7))
     equal(cli("SET", key, "6", "KEEPTTL"), "OK")
-    equal(cli("PEXPIRETIME", key), str(at * 1000 + 7))
+    equal(cli("PEXPIRETIME", key), str(expires_at * 1000 + 7))
     equal(cli("SET", key, "7", "NX"), "")
     equal(cli("SET", key, "8", "XX"), "OK")
     equal(cli("TTL", key), "-1")
@@ -81,7 +81,7 @@ def set_options(job):
 
 
 def strings(job):
-    """The other string commands, in one process each."""
+    """The other string commands, each in its own process."""
     cli, key, other = Cli(job.entry), job.key("strings", "k"), job.key("strings", "o")
     equal(cli("SETNX", key, "Hello"), "1")
     equal(cli("APPEND", key, " World"), "11")
@@ -107,8 +107,8 @@ def collections(job):
     """Hashes, sets, sorted sets and lists, and the commands on keys of any type."""
     cli, names = Cli(job.entry), ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
-    for fill, key in zip((hashes, sets, sorted_sets, lists), keys):
-        fill(cli, Cli(job.entry, "-3", "--no-raw"), key, f"{key}:other")
+    for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
+        check_type(cli, Cli(job.entry, "-3", "--no-raw"), key, f"{key}:other")
     equal(cli.lines(*(f"TYPE {key}" for key in keys)), list(names))
     equal(cli("EXPIRE", keys[0], 100), "1")
     between(int(cli("TTL", keys[0])), 97, 100, "TTL of a hash")
@@ -119,19 +119,19 @@ def collections(job):
 
 
 def hashes(cli, typed, key, _):
-    """Leaves a hash; `typed` is redis-cli with the types of RESP3."""
-    equal(cli("HSET", key, "a", 1, "b", 2, "c", "drei vier"), "3")
+    """Tests hash commands, and leaves a hash at `key`. `typed` is a redis-cli that prints RESP3 types."""
+    equal(cli("HSET", key, "a", 1, "b", 2, "c", "two words"), "3")
     equal(cli.lines(f"HGET {key} b", f"HGET {key} none", f"HINCRBY {key} b 40"), ["2", "", "42"])
     equal(typed("HMGET", key, "a", "none"), '1) "1"\n2) (nil)')
     found = cli("HGETALL", key).splitlines()
-    equal(dict(zip(found[::2], found[1::2])), {"a": "1", "b": "42", "c": "drei vier"})
+    equal(dict(zip(found[::2], found[1::2])), {"a": "1", "b": "42", "c": "two words"})
     equal(cli.lines(f"HDEL {key} a c none", f"HLEN {key}"), ["2", "1"])
     equal(typed("HGETALL", key), '1# "b" => "42"')
     equal(cli("HSCAN", key, 0).splitlines(), ["0", "b", "42"])
 
 
 def sets(cli, typed, key, other):
-    """Leaves a set and another one."""
+    """Tests set commands, and leaves sets at `key` and `other`."""
     equal(cli.lines(f"SADD {key} a b c", f"SADD {key} c", f"SADD {other} c d"), ["3", "0", "2"])
     equal(sorted(cli("SMEMBERS", key).splitlines()), ["a", "b", "c"])
     equal(cli.lines(f"SISMEMBER {key} a", f"SISMEMBER {key} x", f"SREM {key} a none"), ["1", "0", "1"])
@@ -142,7 +142,7 @@ def sets(cli, typed, key, other):
 
 
 def sorted_sets(cli, typed, key, other):
-    """Leaves a sorted set and another one."""
+    """Tests sorted set commands, and leaves sorted sets at `key` and `other`."""
     equal(cli("ZADD", key, 1, "a", 2, "b", 3.5, "c"), "3")
     equal(cli("ZRANGE", key, 0, -1, "WITHSCORES").splitlines(), ["a", "1", "b", "2", "c", "3.5"])
     equal(typed("ZRANGE", key, 2, 2, "WITHSCORES"), '1) 1) "c"\n   2) (double) 3.5')
@@ -155,7 +155,7 @@ def sorted_sets(cli, typed, key, other):
 
 
 def lists(cli, typed, key, other):
-    """Leaves a list of one element and another one."""
+    """Tests list commands, and leaves one-element lists at `key` and `other`."""
     equal(cli.lines(f"RPUSH {key} b c d", f"LPUSH {key} a"), ["3", "4"])
     equal(cli("LRANGE", key, 0, -1).splitlines(), ["a", "b", "c", "d"])
     equal(cli.lines(f"LINDEX {key} -1", f"LPOS {key} c", f"LLEN {key}"), ["d", "2", "4"])
@@ -165,16 +165,16 @@ def lists(cli, typed, key, other):
 
 
 def binary(job):
-    """`-x` sends standard input as it is; the output has every byte."""
-    cli, key, every = Cli(job.entry), job.key("binary"), bytes(range(256)) + b"\r\n\x00"
-    equal(cli("-x", "SET", key, stdin=every), "OK")
-    equal(cli.raw("GET", key), every + b"\n")
-    equal(cli("STRLEN", key), str(len(every)))
+    """Every byte value survives a round trip through `-x` and standard output."""
+    cli, key, all_bytes = Cli(job.entry), job.key("binary"), bytes(range(256)) + b"\r\n\x00"
+    equal(cli("-x", "SET", key, stdin=all_bytes), "OK")
+    equal(cli.raw("GET", key), all_bytes + b"\n")
+    equal(cli("STRLEN", key), str(len(all_bytes)))
     equal(cli("DEL", key), "1")
 
 
 def empty(job):
-    """An empty value is a value."""
+    """An empty string is distinct from nil."""
     cli, key = Cli(job.entry, "--no-raw"), job.key("empty")
     equal(cli("GET", key), "(nil)")
     equal(cli("SET", key, ""), "OK")
@@ -194,11 +194,11 @@ def unicode(job):
 
 
 def big_value(job, case, size):
-    """A value through `-x` and back through standard output."""
-    cli, key, value = Cli(job.entry), job.key(case), pattern(size)
+    """A value of `size` bytes survives a round trip through `-x` and standard output."""
+    cli, key, value = Cli(job.entry), job.key(case), patterned_bytes(size)
     equal(cli("-x", "SET", key, stdin=value), "OK")
     equal(cli("STRLEN", key), str(size))
-    equal(cli.raw("GET", key) == value + b"\n", True, "the value comes back")
+    equal(cli.raw("GET", key) == value + b"\n", True, "GET returns the value unchanged")
     equal(cli("DEL", key), "1")
 
 
@@ -215,22 +215,22 @@ def large_value(job):
 def pipe(job):
     """Mass insertion with `--pipe`: raw protocol on standard input."""
     cli = Cli(job.entry)
-    commands = [("SET", job.spread("pipeline", i), f"v{i}") for i in range(job.many)]
+    commands = [("SET", job.untagged_key("pipeline", i), f"v{i}") for i in range(job.many)]
     text = cli("--pipe", stdin=b"".join(map(encode, commands)))
     equal(text.splitlines()[-1], f"errors: 0, replies: {job.many}")
-    equal(cli("GET", job.spread("pipeline", job.many - 1)), f"v{job.many - 1}")
-    commands = [("DEL", job.spread("pipeline", i)) for i in range(job.many)]
+    equal(cli("GET", job.untagged_key("pipeline", job.many - 1)), f"v{job.many - 1}")
+    commands = [("DEL", job.untagged_key("pipeline", i)) for i in range(job.many)]
     text = cli("--pipe", stdin=b"".join(map(encode, [*commands, ("NOSUCH",)])), status=1)
     equal(text.splitlines()[-1], f"errors: 1, replies: {job.many + 1}")
 
 
 def expiry(job):
-    """Keys go when their time comes; the EXPIRE family with its conditions."""
+    """Keys expire on time, and the EXPIRE commands honor their conditions."""
     cli, key = Cli(job.entry), job.key("expiry")
     equal(cli("SET", key, "v", "PX", 300), "OK")
-    end = time.monotonic() + 3
+    deadline = time.monotonic() + 3
     while cli("EXISTS", key) == "1":
-        between(time.monotonic(), 0, end, "the key has not expired by")
+        between(time.monotonic(), 0, deadline, "time while waiting for the key to expire")
     equal(cli.lines(f"TTL {key}", f"GET {key}", f"EXPIRE {key} 10"), ["-2", "", "0"])
     equal(cli("SET", key, "v"), "OK")
     commands = ("100 XX", "100 NX", "50 GT", "200 GT", "150 LT")
@@ -240,7 +240,7 @@ def expiry(job):
 
 
 def counters(job):
-    """INCR and its family; `-r` repeats."""
+    """INCR and related commands, also repeated with `-r`."""
     cli, key = Cli(job.entry), job.key("counters")
     equal(cli("INCR", key), "1")
     equal(cli("INCRBY", key, 41), "42")
@@ -253,8 +253,8 @@ def counters(job):
 
 def mget(job):
     """MSET and MGET of keys in many slots."""
-    cli, keys = Cli(job.entry), [job.spread("mget", i) for i in range(20)]
-    equal(cli("MSET", *(word for i, key in enumerate(keys) for word in (key, i))), "OK")
+    cli, keys = Cli(job.entry), [job.untagged_key("mget", i) for i in range(20)]
+    equal(cli("MSET", *(arg for i, key in enumerate(keys) for arg in (key, i))), "OK")
     equal(cli("MGET", *keys).splitlines(), [str(i) for i in range(20)])
     equal(Cli(job.entry, "--no-raw")("MGET", keys[3], "none:" + keys[0]), '1) "3"\n2) (nil)')
     equal(cli("MSETNX", keys[0], "x", "new:" + keys[0], "x"), "0")
@@ -263,7 +263,7 @@ def mget(job):
 
 def del_exists(job):
     """The counts of DEL, UNLINK, EXISTS and TOUCH."""
-    cli, (a, b, c) = Cli(job.entry), (job.spread("del", i) for i in "abc")
+    cli, (a, b, c) = Cli(job.entry), (job.untagged_key("del", i) for i in "abc")
     equal(cli("MSET", a, 1, b, 2, c, 3), "OK")
     equal(cli("EXISTS", a, b, c, a, "none:" + a), "4")
     equal(cli("TOUCH", a, b, "none:" + a), "2")
@@ -273,19 +273,19 @@ def del_exists(job):
 
 
 def scan(job):
-    """`--scan --pattern` prints each of `many` keys once."""
+    """`--scan --pattern` prints each of `job.many` keys once."""
     cli = Cli(job.entry)
-    keys = {job.spread("scan", i) for i in range(job.many)}
+    keys = {job.untagged_key("scan", i) for i in range(job.many)}
     cli("--pipe", stdin=b"".join(encode(("SET", key, "v")) for key in keys))
-    found = cli("--scan", "--pattern", job.spread("scan", "*")).splitlines()
+    found = cli("--scan", "--pattern", job.untagged_key("scan", "*")).splitlines()
     equal(len(found), job.many, "keys printed")
     equal(set(found) == keys, True, "the keys printed are the keys written")
     cli("--pipe", stdin=b"".join(encode(("UNLINK", key)) for key in keys))
-    equal(cli("--scan", "--pattern", job.spread("scan", "*")), "")
+    equal(cli("--scan", "--pattern", job.untagged_key("scan", "*")), "")
 
 
 def errors(job):
-    """Redis's error texts; with `-e` they give an exit status."""
+    """Error messages match Redis's. With `-e`, an error also sets the exit status."""
     cli, key = Cli(job.entry), job.key("errors")
     equal(cli("SET", key, "text"), "OK")
     for command, text in (
@@ -299,13 +299,13 @@ def errors(job):
         (("CLIENT", "NOSUCH"), "ERR unknown subcommand 'NOSUCH'. Try CLIENT HELP."),
     ):  # fmt: skip
         equal(cli(*command).strip(), text)
-    done = subprocess.run([*cli.command, "-e", "INCR", key], capture_output=True, check=False, timeout=SECONDS)
-    equal(done.returncode, 1, "status with -e")
+    result = subprocess.run([*cli.command, "-e", "INCR", key], capture_output=True, check=False, timeout=SECONDS)
+    equal(result.returncode, 1, "status with -e")
     equal(cli("DEL", key), "1")
 
 
 def unknown(job):
-    """An unknown command is an error reply; the connection stays the same."""
+    """An unknown command gets an error reply, and the connection stays open."""
     found = Cli(job.entry).lines("CLIENT ID", "FOO.BAR x", "CLIENT ID")
     lines = [line for line in found if line]
     equal(lines[1], "ERR unknown command 'FOO.BAR', with args beginning with: 'x' ")
@@ -313,19 +313,19 @@ def unknown(job):
 
 
 def reconnect(job):
-    """After CLIENT KILL of a session's connection it goes on with a new one."""
+    """An interactive session reconnects after CLIENT KILL closes its connection."""
     first, second = Terminal(Cli(job.entry).command), Cli(job.entry)
     with first:
-        first.until("> ")
-        before = first.ask("CLIENT ID", "(integer) ").split()[0]
+        first.read_until("> ")
+        before = first.enter("CLIENT ID", "(integer) ").split()[0]
         equal(second("CLIENT", "KILL", "ID", before), "1")
-        first.ask("PING", "\n")  # redis-cli 7.0 tells that the connection is gone, and the next command connects
-        after = first.ask("CLIENT ID", "(integer) ").split()[0]
+        first.enter("PING", "\n")  # redis-cli 7.0 reports the lost connection, and reconnects on the next command
+        after = first.enter("CLIENT ID", "(integer) ").split()[0]
         equal(after != before, True, "a new connection")
 
 
 def databases(job):
-    """`-n` and SELECT separate keys."""
+    """Databases selected with `-n` or SELECT have separate keys."""
     zero, nine, key = Cli(job.entry), Cli(job.entry, "-n", "9"), job.key("databases")
     equal(zero("SET", key, "0"), "OK")
     equal(nine("EXISTS", key), "0")
@@ -339,10 +339,10 @@ def databases(job):
 
 
 def nodes(job):
-    """What one node acknowledged every node answers."""
+    """A write acknowledged by one node is visible on every node."""
     clis = [Cli(address) for address in job.nodes]
     for i, writer in enumerate(clis):
-        key = job.spread("nodes", i)
+        key = job.untagged_key("nodes", i)
         equal(writer("SET", key, f"value {i}"), "OK")
         equal([reader("GET", key) for reader in clis], [f"value {i}"] * len(clis))
         equal(clis[(i + 1) % len(clis)]("DEL", key), "1")
@@ -362,10 +362,10 @@ def resp3(job):
 
 
 def follow(job):
-    """`-c`: any key through any node; a Gyre node answers itself, a Redis node redirects."""
+    """With `-c`, any key works through any node. A Gyre node serves the key itself, whereas a Redis node redirects."""
     cli = Cli(job.cluster_entry, "-c")
     for i in range(20):
-        key = job.spread("follow", i)
+        key = job.untagged_key("follow", i)
         equal(cli("SET", key, i), "OK")
         equal(cli("GET", key), str(i))
         equal(cli("DEL", key), "1")
@@ -384,19 +384,19 @@ def formats(job):
 
 
 def bigkeys(job):
-    """`--bigkeys`: SCAN, TYPE, STRLEN over everything."""
+    """`--bigkeys`, which runs SCAN, TYPE and STRLEN on all keys."""
     key_report(job, "--bigkeys", "Biggest string found", "has 5000 bytes")
 
 
 def memkeys(job):
-    """`--memkeys`: SCAN, TYPE, MEMORY USAGE over everything."""
+    """`--memkeys`, which runs SCAN, TYPE and MEMORY USAGE on all keys."""
     key_report(job, "--memkeys", "Biggest string found", "bytes")
 
 
 def key_report(job, option, *expected):
-    """A report over all keys names the biggest one."""
-    cli, keys = Cli(job.entry), [job.spread("report", i) for i in range(100)]
-    cli("MSET", *(word for i, key in enumerate(keys) for word in (key, "v" * (5000 if i == 42 else 9))))
+    """The report that `option` prints names the biggest key."""
+    cli, keys = Cli(job.entry), [job.untagged_key("report", i) for i in range(100)]
+    cli("MSET", *(arg for i, key in enumerate(keys) for arg in (key, "v" * (5000 if i == 42 else 9))))
     report = cli(option)
     line = next((line for line in report.splitlines() if line.startswith("Biggest string")), report[-300:])
     for text in (*expected, keys[42]):
@@ -405,9 +405,9 @@ def key_report(job, option, *expected):
 
 
 def stat(job):
-    """`--stat` prints a line per interval out of INFO; a few, then it is ended."""
+    """`--stat` prints one line of INFO statistics per interval. The test reads a few lines, and then kills it."""
     with Terminal([*Cli(job.entry).command, "--stat", "-i", "0.1"]) as terminal:
-        terminal.until("keys       mem      clients")
+        terminal.read_until("keys       mem      clients")
         text = terminal.lines(4)
     rows = [line.split() for line in text if line.strip() and line.split()[0].isdigit()]
     equal(len(rows) >= 3, True, f"lines of --stat: {text}")
@@ -422,22 +422,22 @@ def latency(job):
 
 
 def terminal(job):
-    """An interactive session: hints out of COMMAND DOCS, replies, an error, SELECT in the prompt, `help`."""
+    """An interactive session: hints from COMMAND DOCS, replies, an error, the database number in the prompt, and `help`."""
     key = job.key("terminal")
     with Terminal(Cli(job.entry).command) as session:
-        session.until("> ")
-        session.ask(f"set {key} 'hello \\x41'", "OK")
-        session.ask(f'set {key} "hello \\x41"', "OK")
-        session.ask(f"get {key}", '"hello A"')
+        session.read_until("> ")
+        session.enter(f"set {key} 'hello \\x41'", "OK")
+        session.enter(f'set {key} "hello \\x41"', "OK")
+        session.enter(f"get {key}", '"hello A"')
         session.type("getrange ")
-        session.until("key start end")
+        session.read_until("key start end")
         session.type("\x15")
-        session.ask("nosuch", "(error) ERR unknown command 'nosuch'")
-        session.ask(f"del {key}", "(integer) 1")
-        session.ask("select 3", "OK")
-        session.ask("echo there", '"there"')
-        session.ask("help get", "Read a string at the connection")
-        session.ask("hello 3", '1# "server" => "redis"', prompt="[3]> ")
+        session.enter("nosuch", "(error) ERR unknown command 'nosuch'")
+        session.enter(f"del {key}", "(integer) 1")
+        session.enter("select 3", "OK")
+        session.enter("echo there", '"there"')
+        session.enter("help get", "Read a string at the connection")
+        session.enter("hello 3", '1# "server" => "redis"', prompt="[3]> ")
         session.type("quit\r")
         equal(session.wait(), 0, "status of the session")
 

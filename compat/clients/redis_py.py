@@ -1,8 +1,8 @@
-"""redis-py: the shared workload through its five faces.
+"""The runner for redis-py: the shared test cases in five client modes.
 
-`redis-py-resp2` and `-resp3` are the blocking client, `-asyncio` the asyncio one, `-cluster` and
-`-cluster-asyncio` its Redis Cluster drivers. All have the same method names, so the workload is written once,
-as coroutines; `Blocking` lets the blocking clients take part.
+`redis-py-resp2` and `-resp3` are the blocking client, `-asyncio` is the asyncio client, and `-cluster` and `-cluster-asyncio` are the
+Redis Cluster clients. All have the same method names, so each case is written once, as a coroutine. `Blocking` adapts the blocking
+clients to that interface.
 """
 
 import asyncio
@@ -15,14 +15,14 @@ import redis.asyncio
 from redis.cluster import ClusterNode
 from redis.asyncio.cluster import ClusterNode as AsyncClusterNode
 
-from harness.resp import split
-from harness.runner import between, equal, pattern, run
+from harness.resp import split_address
+from harness.runner import between, equal, patterned_bytes, run
 
 TIMEOUT_S = 30
 
 
 class Blocking:
-    """A blocking client (or pipeline) whose methods are coroutines."""
+    """Wraps a blocking client or subscriber, so that its methods can be awaited."""
 
     def __init__(self, inner):
         self.inner = inner
@@ -37,8 +37,8 @@ class Blocking:
 
 
 def connect(job, address=None, db=0):
-    """A new client of the kind that the job names."""
-    host, port = split(address or job.entry)
+    """Creates the kind of client that the job names."""
+    host, port = split_address(address or job.entry)
     options = {"socket_timeout": TIMEOUT_S}
     if job.client == "redis-py-cluster":
         return Blocking(redis.RedisCluster(startup_nodes=[ClusterNode(host, port)], **options))
@@ -52,7 +52,7 @@ def connect(job, address=None, db=0):
 
 @contextlib.asynccontextmanager
 async def client(job, address=None, db=0):
-    """A client that is closed at the end."""
+    """Opens a client, and closes it on exit."""
     opened = connect(job, address, db)
     try:
         yield opened
@@ -62,25 +62,25 @@ async def client(job, address=None, db=0):
 
 
 def pipeline_of(r):
-    """A pipeline without MULTI; commands are queued blockingly in every face."""
+    """Returns a pipeline without MULTI. Queuing a command is synchronous in every client mode."""
     return (r.inner if isinstance(r, Blocking) else r).pipeline(transaction=False)
 
 
 async def execute(pipe, raise_on_error=True):
-    """The replies of a pipeline."""
+    """Executes a pipeline, and returns its replies."""
     replies = pipe.execute(raise_on_error=raise_on_error)
     return await replies if inspect.isawaitable(replies) else replies
 
 
 def is_cluster(job):
-    """Whether the job's client is a cluster driver."""
+    """Whether the job tests a cluster client."""
     return "cluster" in job.client
 
 
-async def raises(awaited, text):
+async def raises(awaitable, text):
     """Fails unless the reply is an error whose message begins with `text`."""
     try:
-        reply = await awaited
+        reply = await awaitable
     except redis.exceptions.RedisError as error:
         if not str(error).startswith(text):
             raise AssertionError(f"expected an error {text!r}, got {error}") from error
@@ -89,12 +89,12 @@ async def raises(awaited, text):
 
 
 async def connect_case(job):
-    """PING, ECHO, INFO, the connection's name; a cluster driver finds three nodes and can ask each."""
+    """PING, ECHO, INFO, DBSIZE and TIME. A cluster client must discover and reach all three nodes."""
     async with client(job) as r:
         if is_cluster(job):
             await r.initialize() if not isinstance(r, Blocking) else None
             nodes = (r.inner if isinstance(r, Blocking) else r).get_nodes()
-            equal(len(nodes), 3, "nodes that the driver found")
+            equal(len(nodes), 3, "nodes discovered")
             for node in nodes:
                 equal(await r.ping(target_nodes=node), True)
             return
@@ -119,13 +119,13 @@ async def set_case(job):
         between(await r.ttl(key), 98, 100, "TTL after EX 100")
         equal(await r.set(key, "3", px=100_000), True)
         between(await r.pttl(key), 98_000, 100_000, "PTTL after PX 100000")
-        at = int(time.time()) + 200
-        equal(await r.set(key, "4", exat=at), True)
+        expires_at = int(time.time()) + 200
+        equal(await r.set(key, "4", exat=expires_at), True)
         between(await r.ttl(key), 197, 200, "TTL after EXAT")
-        equal(await r.set(key, "5", pxat=at * 1000 + 7), True)
-        equal(await r.pexpiretime(key), at * 1000 + 7)
+        equal(await r.set(key, "5", pxat=expires_at * 1000 + 7), True)
+        equal(await r.pexpiretime(key), expires_at * 1000 + 7)
         equal(await r.set(key, "6", keepttl=True), True)
-        equal(await r.pexpiretime(key), at * 1000 + 7, "PEXPIRETIME after KEEPTTL")
+        equal(await r.pexpiretime(key), expires_at * 1000 + 7, "PEXPIRETIME after KEEPTTL")
         equal(await r.set(key, "7", nx=True), None, "SET NX of a present key")
         equal(await r.set(key, "8", xx=True), True)
         equal(await r.ttl(key), -1, "TTL after a plain SET")
@@ -182,8 +182,8 @@ async def collections_case(job):
     names = ("hash", "set", "zset", "list")
     keys = [job.key("collections", name) for name in names]
     async with client(job) as r:
-        for fill, key in zip((hashes, sets, sorted_sets, lists), keys):
-            await fill(r, key, f"{key}:other")
+        for check_type, key in zip((hashes, sets, sorted_sets, lists), keys):
+            await check_type(r, key, f"{key}:other")
         equal([await r.type(key) for key in keys], [name.encode() for name in names])
         equal(await r.expire(keys[0], 100), True)
         between(await r.ttl(keys[0]), 98, 100, "TTL of a hash")
@@ -195,13 +195,13 @@ async def collections_case(job):
 
 
 async def hashes(r, key, _):
-    """Leaves a hash."""
-    equal(await r.hset(key, mapping={"a": 1, "b": 2, "c": "drei"}), 3)
+    """Tests hash commands, and leaves a hash at `key`."""
+    equal(await r.hset(key, mapping={"a": 1, "b": 2, "c": "text"}), 3)
     equal(await r.hset(key, "a", "1", mapping={"d": 4.5}), 1)
     equal(await r.hget(key, "b"), b"2")
     equal(await r.hget(key, "none"), None)
-    equal(await r.hmget(key, ["a", "none", "c"]), [b"1", None, b"drei"])
-    equal(await r.hgetall(key), {b"a": b"1", b"b": b"2", b"c": b"drei", b"d": b"4.5"})
+    equal(await r.hmget(key, ["a", "none", "c"]), [b"1", None, b"text"])
+    equal(await r.hgetall(key), {b"a": b"1", b"b": b"2", b"c": b"text", b"d": b"4.5"})
     equal(await r.hincrby(key, "b", 40), 42)
     equal(await r.hincrbyfloat(key, "d", 0.25), 4.75)
     equal(await r.hdel(key, "a", "c", "none"), 2)
@@ -211,7 +211,7 @@ async def hashes(r, key, _):
 
 
 async def sets(r, key, other):
-    """Leaves a set and another one."""
+    """Tests set commands, and leaves sets at `key` and `other`."""
     equal(await r.sadd(key, "a", "b", "c"), 3)
     equal(await r.sadd(key, "c"), 0)
     equal(await r.smembers(key), {b"a", b"b", b"c"})
@@ -226,7 +226,7 @@ async def sets(r, key, other):
 
 
 async def sorted_sets(r, key, other):
-    """Leaves a sorted set and another one."""
+    """Tests sorted set commands, and leaves sorted sets at `key` and `other`."""
     equal(await r.zadd(key, {"a": 1, "b": 2, "c": 3.5}), 3)
     equal(await r.zadd(key, {"a": 1.25, "b": 2}, ch=True), 1)
     equal(pairs(await r.zrange(key, 0, -1, withscores=True)), [(b"a", 1.25), (b"b", 2.0), (b"c", 3.5)])
@@ -243,12 +243,12 @@ async def sorted_sets(r, key, other):
 
 
 def pairs(replies):
-    """Members with scores as tuples: with RESP3 redis-py answers lists."""
+    """Converts member-score pairs to tuples, because redis-py returns them as lists with RESP3."""
     return [tuple(each) for each in replies]
 
 
 async def lists(r, key, other):
-    """Leaves a list of one element and another one."""
+    """Tests list commands, and leaves one-element lists at `key` and `other`."""
     equal(await r.rpush(key, "b", "c", "d"), 3)
     equal(await r.lpush(key, "a"), 4)
     equal(await r.lrange(key, 0, -1), [b"a", b"b", b"c", b"d"])
@@ -263,20 +263,20 @@ async def lists(r, key, other):
 
 
 async def binary_case(job):
-    """Every byte in a value and in a key."""
-    every = bytes(range(256)) + b"\r\n$5\r\n\x00"
-    key = job.key("binary").encode() + every
+    """Keys and values may contain every byte value."""
+    all_bytes = bytes(range(256)) + b"\r\n$5\r\n\x00"
+    key = job.key("binary").encode() + all_bytes
     async with client(job) as r:
-        equal(await r.set(key, every), True)
-        equal(await r.get(key), every)
-        equal(await r.strlen(key), len(every))
-        equal(await r.append(key, b"\xff\x00"), len(every) + 2)
-        equal(await r.get(key), every + b"\xff\x00")
+        equal(await r.set(key, all_bytes), True)
+        equal(await r.get(key), all_bytes)
+        equal(await r.strlen(key), len(all_bytes))
+        equal(await r.append(key, b"\xff\x00"), len(all_bytes) + 2)
+        equal(await r.get(key), all_bytes + b"\xff\x00")
         equal(await r.delete(key), 1)
 
 
 async def empty_case(job):
-    """An empty value is a value; a missing one is nil."""
+    """An empty string is distinct from the nil of a missing key."""
     key = job.key("empty")
     async with client(job) as r:
         equal(await r.get(key), None)
@@ -302,12 +302,12 @@ async def unicode_case(job):
 
 
 async def big_value(job, case, size):
-    """A value of `size` bytes comes back as it went, whole and in part, and can be extended."""
-    key, value = job.key(case), pattern(size)
+    """A value of `size` bytes is read back unchanged, both whole and in part."""
+    key, value = job.key(case), patterned_bytes(size)
     async with client(job) as r:
         equal(await r.set(key, value), True)
         got = await r.get(key)
-        equal(got == value, True, f"the {size} bytes come back ({len(got or b'')} did)")
+        equal(got == value, True, f"GET returns the {size} bytes unchanged (got {len(got or b'')} bytes)")
         equal(await r.strlen(key), size)
         equal(await r.getrange(key, size - 5, -1), value[-5:])
         equal(await r.delete(key), 1)
@@ -325,13 +325,13 @@ async def large_value(job):
 
 
 async def pipeline_case(job):
-    """`many` commands in one pipeline, answered in order; a failing one leaves the others alone."""
+    """A pipeline of `job.many` commands gets its replies in order. A command that fails does not affect the others."""
     async with client(job) as r:
         pipe = pipeline_of(r)
         half = job.many // 2
         for i in range(half):
-            pipe.set(job.spread("pipeline", i), i)
-            pipe.get(job.spread("pipeline", i))
+            pipe.set(job.untagged_key("pipeline", i), i)
+            pipe.get(job.untagged_key("pipeline", i))
         replies = await execute(pipe)
         equal(len(replies), half * 2)
         equal(replies[0::2], [True] * half, "SET replies")
@@ -341,21 +341,21 @@ async def pipeline_case(job):
         pipe.set(key, "text").incr(key).get(key)
         replies = await execute(pipe, raise_on_error=False)
         equal(replies[0], True)
-        equal(isinstance(replies[1], redis.ResponseError), True, "INCR of text fails in its place")
+        equal(isinstance(replies[1], redis.ResponseError), True, "only the INCR of a non-number fails")
         equal(replies[2], b"text")
         pipe = pipeline_of(r)
         for i in range(half):
-            pipe.delete(job.spread("pipeline", i))
+            pipe.delete(job.untagged_key("pipeline", i))
         equal(sum(await execute(pipe)), half, "deleted")
 
 
 async def expiry_case(job):
-    """Keys go when their time comes; the EXPIRE family with its conditions."""
+    """Keys expire on time, and the EXPIRE commands honor their conditions."""
     key = job.key("expiry")
     async with client(job) as r:
         equal(await r.set(key, "v", px=300), True)
         equal(await r.get(key), b"v")
-        await until_gone(r, key)
+        await wait_expired(r, key)
         equal(await r.exists(key), 0)
         equal(await r.ttl(key), -2)
         equal(await r.expire(key, 10), False)
@@ -367,11 +367,11 @@ async def expiry_case(job):
         equal(await r.expire(key, 200, gt=True), True)
         equal(await r.pexpire(key, 100_000, lt=True), True)
         between(await r.pttl(key), 98_000, 100_000, "PTTL after PEXPIRE LT")
-        at = int(time.time()) + 500
-        equal(await r.expireat(key, at), True)
-        equal(await r.expiretime(key), at)
-        equal(await r.pexpireat(key, at * 1000 + 5), True)
-        equal(await r.pexpiretime(key), at * 1000 + 5)
+        expires_at = int(time.time()) + 500
+        equal(await r.expireat(key, expires_at), True)
+        equal(await r.expiretime(key), expires_at)
+        equal(await r.pexpireat(key, expires_at * 1000 + 5), True)
+        equal(await r.pexpiretime(key), expires_at * 1000 + 5)
         equal(await r.persist(key), True)
         equal(await r.persist(key), False)
         equal(await r.expiretime(key), -1)
@@ -379,17 +379,17 @@ async def expiry_case(job):
         equal(await r.get(key), None)
 
 
-async def until_gone(r, key):
-    """Waits until the key has expired, three seconds at most."""
-    end = time.monotonic() + 3
+async def wait_expired(r, key):
+    """Waits up to three seconds for the key to expire."""
+    deadline = time.monotonic() + 3
     while await r.get(key) is not None:
-        if time.monotonic() > end:
+        if time.monotonic() > deadline:
             raise AssertionError("the key has not expired")
         await asyncio.sleep(0.02)
 
 
 async def counters_case(job):
-    """INCR and its family, also a thousand at once."""
+    """INCR and related commands, including a pipeline of 1,000 increments."""
     key = job.key("counters")
     async with client(job) as r:
         equal(await r.incr(key), 1)
@@ -406,14 +406,14 @@ async def counters_case(job):
         pipe = pipeline_of(r)
         for _ in range(1000):
             pipe.incr(key)
-        equal(await execute(pipe), list(range(1, 1001)), "a thousand INCR")
+        equal(await execute(pipe), list(range(1, 1001)), "1,000 pipelined INCRs")
         equal(await r.get(key), b"1000")
         equal(await r.delete(key), 1)
 
 
 async def mget_case(job):
-    """MSET, MGET and MSETNX; of any slots for a plain client, of one slot for a cluster driver."""
-    name = job.key if is_cluster(job) else job.spread
+    """MSET, MGET and MSETNX. The keys are in many slots for a standalone client, and in one slot for a cluster client."""
+    name = job.key if is_cluster(job) else job.untagged_key
     keys = [name("mget", i) for i in range(100)]
     async with client(job) as r:
         equal(await r.mset({key: f"v{i}" for i, key in enumerate(keys)}), True)
@@ -429,7 +429,7 @@ async def mget_case(job):
 
 async def del_exists_case(job):
     """The counts of DEL, UNLINK, EXISTS and TOUCH."""
-    name = job.key if is_cluster(job) else job.spread
+    name = job.key if is_cluster(job) else job.untagged_key
     a, b, c = (name("del", i) for i in "abc")
     async with client(job) as r:
         await r.mset({a: 1, b: 2, c: 3})
@@ -444,27 +444,27 @@ async def del_exists_case(job):
 
 
 async def scan_case(job):
-    """SCAN finds each of `many` keys: exactly once for a plain client, while others are not of its pattern.
+    """SCAN with a pattern finds all of `job.many` keys and no others. A standalone client sees each key exactly once.
 
-    A cluster driver asks every primary and merges; as every Gyre node answers for the whole cluster, it sees
-    keys more than once, which SCAN allows.
+    A cluster client scans every node and merges the results. Each Gyre node returns the keys of the whole cluster, so that client
+    sees duplicates, which SCAN allows.
     """
-    expected = {job.spread("scan", i).encode() for i in range(job.many)}
+    expected = {job.untagged_key("scan", i).encode() for i in range(job.many)}
     async with client(job) as r:
         pipe = pipeline_of(r)
         for key in expected:
             pipe.set(key, "v")
         await execute(pipe)
-        found = await scan_all(r, job.spread("scan", "*"))
-        equal(len(set(found)), len(expected), "different keys found")
+        found = await scan_all(r, job.untagged_key("scan", "*"))
+        equal(len(set(found)), len(expected), "distinct keys found")
         equal(set(found) == expected, True, "the keys found are the keys written")
         if not is_cluster(job):
-            equal(len(found), len(expected), "keys found, with repetitions")
+            equal(len(found), len(expected), "keys found, including duplicates")
         pipe = pipeline_of(r)
         for key in expected:
             pipe.execute_command("UNLINK", key)  # `unlink` of the asyncio cluster pipeline queues nothing
         equal(sum(await execute(pipe)), len(expected), "unlinked")
-        equal(await scan_all(r, job.spread("scan", "*")), [], "after unlinking")
+        equal(await scan_all(r, job.untagged_key("scan", "*")), [], "after unlinking")
 
 
 async def scan_all(r, match):
@@ -475,7 +475,7 @@ async def scan_all(r, match):
 
 
 async def errors_case(job):
-    """Redis's error texts, and a connection that goes on after each."""
+    """Error messages match Redis's, and the connection remains usable after each error."""
     key = job.key("errors")
     async with client(job) as r:
         await r.set(key, "text")
@@ -492,7 +492,7 @@ async def errors_case(job):
 
 
 async def unknown_case(job):
-    """An unknown command is an error reply; the connection stays the same."""
+    """An unknown command gets an error reply, and the connection stays open."""
     async with client(job) as r:
         target = {}
         if is_cluster(job):
@@ -506,7 +506,7 @@ async def unknown_case(job):
 
 
 async def reconnect_case(job):
-    """After CLIENT KILL of its own connection the client works again by itself, on a new connection."""
+    """The client reconnects automatically after CLIENT KILL closes its connection."""
     key = job.key("reconnect")
     async with client(job) as r:
         equal(await r.set(key, "v"), True)
@@ -523,33 +523,33 @@ async def reconnect_case(job):
         equal(await r.delete(key), 1)
 
 
-async def moving_case(job):
-    """While nodes come and go (`moving.py`) what was written is read, until somebody says that it is over."""
+async def rebalancing_case(job):
+    """Every write can be read back while nodes join and leave. Runs until `rebalancing.py` sets the key `rebalancing:done`."""
     rounds = 0
     async with client(job) as r:
-        while await eventually(lambda: r.get("moving:over")) is None:
+        while await eventually(lambda: r.get("rebalancing:done")) is None:
             rounds += 1
             for i in range(20):
-                key, value = job.spread("moving", i), f"{rounds}"
+                key, value = job.untagged_key("rebalancing", i), f"{rounds}"
                 await eventually(lambda key=key, value=value: r.set(key, value))
                 equal(await eventually(lambda key=key: r.get(key)), value.encode(), key)
     between(rounds, 10, 1 << 62, "rounds")
 
 
-async def eventually(ask):
-    """The answer, asked again for five seconds at most while the connection is gone."""
-    end = time.monotonic() + 5
+async def eventually(request):
+    """Returns the result of `request()`, and retries for up to five seconds while the client is disconnected."""
+    deadline = time.monotonic() + 5
     while True:
         try:
-            return await ask()
+            return await request()
         except redis.ConnectionError:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise
             await asyncio.sleep(0.05)
 
 
 async def databases_case(job):
-    """SELECT separates keys; FLUSHDB empties one database (only where the servers belong to the run)."""
+    """Databases have separate keys, and FLUSHDB empties only one. FLUSHDB is tested only with `--flush`."""
     key = job.key("databases")
     async with client(job) as zero, client(job, db=9) as nine:
         await zero.set(key, "0")
@@ -565,33 +565,33 @@ async def databases_case(job):
             equal(await nine.set(key, "again"), True)
             equal(await nine.get(key), b"again", "a write after FLUSHDB")
         equal(await nine.delete(key), 1)
-        equal(await zero.get(key), b"0", "database 0 is left alone")
+        equal(await zero.get(key), b"0", "database 0 is unchanged")
         equal(await zero.delete(key), 1)
         await raises(zero.execute_command("SELECT", "99"), "DB index is out of range")
 
 
 async def nodes_case(job):
-    """What one node acknowledged every node answers."""
+    """A write acknowledged by one node is visible on every node."""
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(client(job, address)) for address in job.nodes]
         for i, writer in enumerate(clients):
             for j in range(10):
-                key = job.spread("nodes", f"{i}:{j}")
+                key = job.untagged_key("nodes", f"{i}:{j}")
                 equal(await writer.set(key, f"{i}-{j}"), True)
                 for reader in clients:
                     equal(await reader.get(key), f"{i}-{j}".encode())
-            counter = job.spread("nodes", "counter")
+            counter = job.untagged_key("nodes", "counter")
             equal([await each.incr(counter) for each in clients], [i * 3 + n for n in (1, 2, 3)])
         for reader in clients:
             equal(await reader.get(counter), b"9")
         equal(await clients[0].delete(counter), 1)
         for i in range(len(clients)):
-            equal(await clients[-1].delete(*[job.spread("nodes", f"{i}:{j}") for j in range(10)]), 10)
+            equal(await clients[-1].delete(*[job.untagged_key("nodes", f"{i}:{j}") for j in range(10)]), 10)
 
 
 async def pubsub_case(job):
-    """Subscribers at every node get what is published at any, by channel and by pattern."""
-    channel, pattern_ = job.key("pubsub", "news"), job.key("pubsub", "n*")
+    """Subscribers on every node receive the messages published on any node, by channel and by pattern."""
+    channel, pattern = job.key("pubsub", "news"), job.key("pubsub", "n*")
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(client(job, address)) for address in job.nodes]
         subscribers = []
@@ -599,7 +599,7 @@ async def pubsub_case(job):
             opened = each.inner.pubsub() if isinstance(each, Blocking) else each.pubsub()
             subscribers.append(Blocking(opened) if isinstance(each, Blocking) else opened)
             await subscribers[-1].subscribe(channel)
-            await subscribers[-1].psubscribe(pattern_)
+            await subscribers[-1].psubscribe(pattern)
             equal([(await next_message(subscribers[-1]))["type"] for _ in "12"], ["subscribe", "psubscribe"])
         for i, publisher in enumerate(clients):
             equal(await publisher.publish(channel, f"from {i}"), 2 * len(clients), "receivers")
@@ -615,13 +615,13 @@ async def pubsub_case(job):
 
 
 async def next_message(subscriber):
-    """What a subscriber gets next."""
-    end = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < end:
+    """Waits for a subscriber's next message."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
         message = await subscriber.get_message(timeout=1)
         if message is not None:
             return message
-    raise AssertionError("no message came")
+    raise AssertionError("no message arrived")
 
 
 run({
@@ -629,6 +629,6 @@ run({
     "binary": binary_case, "empty": empty_case, "unicode": unicode_case, "1mib": one_mib,
     "64mib": large_value, "pipeline": pipeline_case, "expiry": expiry_case, "counters": counters_case, "mget-mset": mget_case,
     "del-exists": del_exists_case, "scan": scan_case, "errors": errors_case, "unknown": unknown_case,
-    "reconnect": reconnect_case, "moving": moving_case, "databases": databases_case, "nodes": nodes_case,
+    "reconnect": reconnect_case, "rebalancing": rebalancing_case, "databases": databases_case, "nodes": nodes_case,
     "pubsub": pubsub_case,
 })  # fmt: skip

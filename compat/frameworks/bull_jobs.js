@@ -1,5 +1,5 @@
 'use strict';
-// Bull: jobs, some with a delay, some with a priority. Run with `work` it is a worker.
+// Tests Bull with plain, delayed and prioritized jobs. Runs as a worker with the argument `work`, and otherwise as a sender.
 
 const Queue = require('bull');
 const job = require('./job.js');
@@ -9,13 +9,13 @@ const queue = new Queue('jobs', { redis: job.server, settings: stalled });
 queue.on('error', (error) => console.log(`queue: ${error}`));
 
 async function send() {
-  for await (const number of job.own()) {
+  for await (const number of job.assignedNumbers()) {
     const options = { attempts: 3, removeOnComplete: 100 };
     if (number % 10 === 9) options.delay = 200;
     if (number % 10 === 5) options.priority = 2;
-    await job.surely(() => queue.add({ number }, options));
+    await job.withRetries(() => queue.add({ number }, options));
   }
 }
 
-if (process.argv.includes('work')) queue.process(4, async ({ data }) => job.mark(data.number));
+if (process.argv.includes('work')) queue.process(4, async ({ data }) => job.record(data.number));
 else job.run(send);

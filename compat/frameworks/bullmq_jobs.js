@@ -1,5 +1,5 @@
 'use strict';
-// BullMQ: jobs, some with a delay, some with a priority. Run with `work` it is a worker.
+// Tests BullMQ with plain, delayed and prioritized jobs. Runs as a worker with the argument `work`, and otherwise as a sender.
 
 const { Queue, Worker } = require('bullmq');
 const job = require('./job.js');
@@ -7,18 +7,18 @@ const job = require('./job.js');
 async function send() {
   const queue = new Queue('jobs', { connection: job.server });
   queue.on('error', (error) => console.log(`queue: ${error}`));
-  for await (const number of job.own()) {
+  for await (const number of job.assignedNumbers()) {
     const options = { attempts: 3, removeOnComplete: 100 };
     if (number % 10 === 9) options.delay = 200;
     if (number % 10 === 5) options.priority = 2;
-    await job.surely(() => queue.add('do', { number }, options));
+    await job.withRetries(() => queue.add('do', { number }, options));
   }
 }
 
 function work() {
   const stalled = job.faults ? { lockDuration: 5_000, stalledInterval: 2_000, maxStalledCount: 10 } : {};
   const options = { connection: job.server, concurrency: 4, ...stalled };
-  const worker = new Worker('jobs', async ({ data }) => job.mark(data.number), options);
+  const worker = new Worker('jobs', async ({ data }) => job.record(data.number), options);
   worker.on('error', (error) => console.log(`worker: ${error}`));
 }
 

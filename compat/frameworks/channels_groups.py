@@ -1,7 +1,7 @@
-"""Channels: every process hears what is sent to its group, and what is sent to a channel of its own.
+"""Tests Django Channels: every listener receives the messages sent to its group and to its own channel.
 
-Run with `listen` it is one of those that hear; with `pubsub` it uses the layer made of publish and subscribe, which has
-no channels but those of groups.
+Runs as a listener with the argument `listen`, and otherwise as a sender. With `pubsub` it uses the pub/sub channel layer, for
+which only groups are tested.
 """
 
 import asyncio
@@ -15,53 +15,53 @@ IS_PUBSUB = "pubsub" in sys.argv
 
 
 def open_layer():
-    """The layer of this process."""
+    """Creates the channel layer for this process."""
     if IS_PUBSUB:
         return RedisPubSubChannelLayer(hosts=[job.URL])
     return RedisChannelLayer(hosts=[job.URL], capacity=2 * job.COUNT, expiry=3600)
 
 
 async def listen():
-    """Marks all that is heard."""
+    """Joins the group, and records every message that arrives."""
     layer = open_layer()
     channel = await layer.new_channel()
     await layer.group_add("all", channel)
-    job.mark("ready")
-    heard = [hear(layer, channel, f"group {job.NUMBER}")]
+    job.record("ready")
+    receivers = [receive_all(layer, channel, f"group {job.NUMBER}")]
     if not IS_PUBSUB:
-        heard.append(hear(layer, f"own.{job.NUMBER}", "channel"))
-    await asyncio.gather(*heard)
+        receivers.append(receive_all(layer, f"own.{job.NUMBER}", "channel"))
+    await asyncio.gather(*receivers)
 
 
-async def hear(layer, channel, name):
-    """Marks what comes through one channel."""
+async def receive_all(layer, channel, name):
+    """Records every message that arrives on `channel`, labeled with `name`."""
     while True:
         try:
             message = await layer.receive(channel)
         except Exception as error:
             if not job.FAULTS:
                 raise
-            print(f"again after {type(error).__name__}: {error}", flush=True)
+            print(f"retrying after {type(error).__name__}: {error}", flush=True)
             await asyncio.sleep(0.1)
             continue
-        job.mark(f"{name}: {message['number']}")
+        job.record(f"{name}: {message['number']}")
 
 
 async def send():
-    """Sends every number to all, and to one."""
+    """Sends each number to the group and, except with the pub/sub layer, to one listener's own channel."""
     layer = open_layer()
-    for number in job.own():
+    for number in job.assigned_numbers():
         message = {"type": "news", "number": number}
-        await again(layer.group_send, "all", message)
+        await with_retries(layer.group_send, "all", message)
         if not IS_PUBSUB:
-            await again(layer.send, f"own.{number % job.PROCESSES}", message)
+            await with_retries(layer.send, f"own.{number % job.PROCESSES}", message)
 
 
-async def again(do, *arguments):
-    """Like `job.surely`."""
+async def with_retries(action, *arguments):
+    """The async counterpart of `job.with_retries`, without a time limit."""
     while True:
         try:
-            return await do(*arguments)
+            return await action(*arguments)
         except Exception:
             if not job.FAULTS:
                 raise

@@ -1,11 +1,11 @@
-"""django-redis: what one node caches the next one returns, `incr` counts each once, and so does whoever holds a lock."""
+"""Tests django-redis: a value cached through one node is visible through another, `incr` is atomic, and locks are exclusive."""
 
 import job
 from django.conf import settings
 
 BACKEND = "django_redis.cache.RedisCache"
-PLACES = {"default": job.URL, "other": f"redis://{job.OTHER}/0"}
-settings.configure(CACHES={name: {"BACKEND": BACKEND, "LOCATION": url} for name, url in PLACES.items()})
+CACHE_URLS = {"default": job.URL, "other": f"redis://{job.OTHER}/0"}
+settings.configure(CACHES={name: {"BACKEND": BACKEND, "LOCATION": url} for name, url in CACHE_URLS.items()})
 
 from django.core.cache import caches  # noqa: E402
 
@@ -13,17 +13,17 @@ cache, other = caches["default"], caches["other"]
 
 
 def main():
-    """Does all of it for each number."""
-    for name in ("hits", "turns"):
-        job.surely(lambda n=name: cache.add(n, 0, timeout=None))
-    for number in job.own():
-        job.surely(store, number)
-        job.mark(f"incr {job.surely(cache.incr, 'hits')}")
-        job.surely(count_alone)
+    """Runs all three checks for each job number."""
+    for name in ("hits", "locked_count"):
+        job.with_retries(lambda n=name: cache.add(n, 0, timeout=None))
+    for number in job.assigned_numbers():
+        job.with_retries(check_replication, number)
+        job.record(f"incr {job.with_retries(cache.incr, 'hits')}")
+        job.with_retries(increment_under_lock)
 
 
-def store(number):
-    """Writes at one node, and reads at another."""
+def check_replication(number):
+    """Writes through one node, and reads through another."""
     cache.set_many({f"job:{number}": {"number": number}, f"more:{number}": b"\xff"}, timeout=60)
     found = other.get_many([f"job:{number}", f"more:{number}", "none"])
     assert found == {f"job:{number}": {"number": number}, f"more:{number}": b"\xff"}, found
@@ -32,12 +32,12 @@ def store(number):
     assert other.get(f"job:{number}") is None
 
 
-def count_alone():
-    """Adds one in two steps, which only a lock makes one."""
-    with cache.lock("turn", timeout=10, sleep=0.005):
-        turn = cache.get("turns") + 1
-        cache.set("turns", turn, timeout=None)
-        job.mark(f"lock {turn}")
+def increment_under_lock():
+    """Increments a counter with a separate read and write, which only the lock makes atomic."""
+    with cache.lock("mutex", timeout=10, sleep=0.005):
+        count = cache.get("locked_count") + 1
+        cache.set("locked_count", count, timeout=None)
+        job.record(f"lock {count}")
 
 
 if __name__ == "__main__":

@@ -1,25 +1,25 @@
-"""Dramatiq: messages, some with a delay."""
+"""Tests Dramatiq with plain and delayed messages."""
 
 import dramatiq
 import job
 from dramatiq.brokers.redis import RedisBroker
 
-# What a worker had taken when it was cut off is given to others after the heartbeat's time-out, by maintenance.
-SOON = {"heartbeat_timeout": 5_000, "maintenance_chance": 100_000}
-dramatiq.set_broker(RedisBroker(url=job.URL, **(SOON if job.FAULTS else {})))
+# Dramatiq's maintenance requeues the messages of a disconnected worker once its heartbeat has timed out. Make that happen sooner.
+FAST_RECOVERY = {"heartbeat_timeout": 5_000, "maintenance_chance": 100_000}
+dramatiq.set_broker(RedisBroker(url=job.URL, **(FAST_RECOVERY if job.FAULTS else {})))
 
 
 @dramatiq.actor
-def do(number):
-    """Leaves the mark of one job."""
-    job.mark(number)
+def run_job(number):
+    """Records that the job has run."""
+    job.record(number)
 
 
 def main():
     """Sends the jobs."""
-    for number in job.own():
-        delay = round(job.DELAY_S * 1000) if job.is_late(number) else None
-        job.surely(lambda n=number, d=delay: do.send_with_options(args=(n,), delay=d))
+    for number in job.assigned_numbers():
+        delay = round(job.DELAY_S * 1000) if job.is_delayed(number) else None
+        job.with_retries(lambda n=number, d=delay: run_job.send_with_options(args=(n,), delay=d))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Flask-Limiter: three servers share one limit, and let through exactly as many requests as it says, by every strategy."""
+"""Tests Flask-Limiter: with each strategy, three servers that share a rate limit together allow exactly that many requests."""
 
 import job
 from flask import Flask
@@ -9,8 +9,8 @@ STRATEGIES = ["fixed-window", "moving-window", "sliding-window-counter"]
 OUTCOMES = {200: "allowed", 429: "refused"}
 
 
-def serve(strategy):
-    """A client of an application of which half of all requests may pass."""
+def make_client(strategy):
+    """Returns a test client for an application whose rate limit allows half of all requests."""
     app = Flask(strategy)
     limits = [f"{job.COUNT // 2} per year"]
     Limiter(get_remote_address, app=app, storage_uri=job.URL, strategy=strategy, key_prefix=strategy, default_limits=limits)
@@ -19,13 +19,13 @@ def serve(strategy):
 
 
 def main():
-    """Asks each application for its share."""
-    clients = {strategy: serve(strategy) for strategy in STRATEGIES}
-    for _ in job.own():
+    """Sends this process's share of the requests to each application, and records the outcomes."""
+    clients = {strategy: make_client(strategy) for strategy in STRATEGIES}
+    for _ in job.assigned_numbers():
         for strategy, client in clients.items():
             status = client.get("/").status_code
             if status in OUTCOMES or not job.FAULTS:
-                job.mark(f"{strategy} {OUTCOMES[status]}")
+                job.record(f"{strategy} {OUTCOMES[status]}")
 
 
 if __name__ == "__main__":

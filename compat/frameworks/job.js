@@ -1,5 +1,5 @@
 'use strict';
-// What one process of a run is told, and how it leaves marks. The same as job.py.
+// Settings and helpers for one process of a framework test, which compat/jobs.py starts. job.py is the equivalent for Python.
 
 const fs = require('fs');
 
@@ -10,51 +10,51 @@ const processes = Number(env.JOBS_PROCESSES);
 const count = Number(env.JOBS_COUNT);
 const pauseMs = Number(env.JOBS_PAUSE_S) * 1000;
 const faults = pauseMs > 0;
-const GIVE_UP_MS = 60_000;
+const RETRY_MS = 60_000;
 
 const server = { host, port: Number(port) };
-const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** Appends one line: whole, also while others write. */
-function mark(what) {
-  fs.appendFileSync(env.JOBS_MARKS, `${what}\n`);
+/** Appends `event` to the shared file as one line. The append is atomic, so concurrent writers do not interleave. */
+function record(event) {
+  fs.appendFileSync(env.JOBS_MARKS, `${event}\n`);
 }
 
-/** The numbers that this sender has to see to, at the pace of the run. */
-async function* own() {
-  for (let each = number; each < count; each += processes) {
-    yield each;
+/** Yields the job numbers that are assigned to this sender. Pauses after each if the test kills servers. */
+async function* assignedNumbers() {
+  for (let jobNumber = number; jobNumber < count; jobNumber += processes) {
+    yield jobNumber;
     if (faults) await sleep(pauseMs);
   }
 }
 
-/** The result of `work`. While servers are killed it is done again after an error, as users would. */
-async function surely(work) {
-  const end = Date.now() + GIVE_UP_MS;
+/** Returns the result of `work`. If the test kills servers, retries after errors, as an application would. */
+async function withRetries(work) {
+  const deadline = Date.now() + RETRY_MS;
   for (;;) {
     try {
       return await work();
     } catch (error) {
-      if (!faults || Date.now() > end) throw error;
-      console.log(`again after ${error}`);
+      if (!faults || Date.now() > deadline) throw error;
+      console.log(`retrying after ${error}`);
       await sleep(100);
     }
   }
 }
 
-/** Does `work` as the only process, or leaves a mark that something is wrong. What locks promise is tried with it. */
-async function alone(work) {
+/** Runs `work` and checks mutual exclusion: records a violation if another process is inside this function at the same time. */
+async function checkExclusive(work) {
   const path = `${env.JOBS_MARKS}.held`;
   try {
     fs.closeSync(fs.openSync(path, 'wx'));
   } catch {
-    mark('wrong: two holders of one lock');
+    record('wrong: two holders of one lock');
   }
   await work();
   fs.rmSync(path, { force: true });
 }
 
-/** Runs `work` and ends the process: with 1 if it fails. */
+/** Runs `work` and then exits, with status 1 if it has failed. */
 function run(work) {
   work().then(() => process.exit(0), (error) => {
     console.error(error);
@@ -62,4 +62,4 @@ function run(work) {
   });
 }
 
-module.exports = { server, number, processes, count, faults, sleep, mark, own, surely, alone, run };
+module.exports = { server, number, processes, count, faults, sleep, record, assignedNumbers, withRetries, checkExclusive, run };

@@ -1,4 +1,4 @@
-"""redis-py's `Lock`: never two holders at once, whichever node they ask. Some hold on to it with `extend` and `reacquire`."""
+"""Tests that redis-py's `Lock` never has two holders, even on different nodes. Every tenth job also calls `extend` and `reacquire`."""
 
 import job
 from redis import Redis
@@ -7,14 +7,14 @@ client = Redis.from_url(job.URL)
 
 
 def work(number):
-    """Does one job while it holds the lock."""
-    with client.lock("turn", timeout=10, sleep=0.002) as lock, job.alone():
-        if job.is_late(number):
+    """Runs one job while holding the lock."""
+    with client.lock("mutex", timeout=10, sleep=0.002) as lock, job.check_exclusive():
+        if job.is_delayed(number):
             lock.extend(10)
             lock.reacquire()
         assert lock.owned()
-        job.mark(number)
+        job.record(number)
 
 
-for each in job.own():
-    job.surely(work, each)
+for job_number in job.assigned_numbers():
+    job.with_retries(work, job_number)

@@ -1,4 +1,4 @@
-"""RQ: jobs, some for later, which the worker's scheduler hands over."""
+"""Tests RQ with plain jobs, and with delayed jobs that the worker's scheduler enqueues."""
 
 from datetime import timedelta
 
@@ -6,21 +6,21 @@ import job
 from redis import Redis
 from rq import Queue, Retry
 
-LATER = timedelta(seconds=job.DELAY_S)
+DELAY = timedelta(seconds=job.DELAY_S)
 
 
 def main():
     """Sends the jobs."""
     queue = Queue(connection=Redis.from_url(job.URL))
-    # Without it RQ gives up what a lost worker had.
-    again = Retry(max=9) if job.FAULTS else None
-    for number in job.own():
-        if job.is_late(number):
-            job.surely(lambda n=number: queue.enqueue_in(LATER, job.mark, n, retry=again))
+    # Without a retry policy, RQ does not rerun the jobs of a worker that has died.
+    retry = Retry(max=9) if job.FAULTS else None
+    for number in job.assigned_numbers():
+        if job.is_delayed(number):
+            job.with_retries(lambda n=number: queue.enqueue_in(DELAY, job.record, n, retry=retry))
         else:
-            job.surely(lambda n=number: queue.enqueue(job.mark, n, retry=again))
+            job.with_retries(lambda n=number: queue.enqueue(job.record, n, retry=retry))
     if job.FAULTS:
-        # Whoever looks for lost jobs holds these for a quarter of an hour, if the server is killed just then.
+        # A worker holds these locks while it recovers abandoned jobs. If the server is killed just then, they stay locked for 15 minutes.
         queue.connection.delete(queue.registry_cleaning_key, queue.started_job_registry.cleanup_lock_key)
 
 

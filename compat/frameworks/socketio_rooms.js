@@ -1,6 +1,7 @@
 'use strict';
-// Socket.IO behind its Redis adapter: what one server broadcasts reaches the clients of all others, and a room's message
-// those in the room. Run with `listen` it is a server with a client; with `streams` the adapter uses streams.
+// Tests Socket.IO's Redis adapters: a broadcast from one server reaches the clients of all servers, and a message to a room
+// reaches that room's members. With the argument `listen`, runs a server with one client, and otherwise a sender.
+// With `streams`, uses the streams adapter instead of pub/sub.
 
 const { createServer } = require('http');
 const { Redis } = require('ioredis');
@@ -12,7 +13,7 @@ const job = require('./job.js');
 
 const isStreams = process.argv.includes('streams');
 
-/** A server that knows the others through Redis. */
+/** Creates a Socket.IO server that communicates with the others through Redis. */
 async function open(http) {
   const client = new Redis(job.server);
   client.on('error', (error) => console.log(`client: ${error}`));
@@ -20,7 +21,8 @@ async function open(http) {
   const listener = client.duplicate();
   listener.on('error', (error) => console.log(`listener: ${error}`));
   const io = new Server(http, { adapter: createAdapter(client, listener) });
-  await listener.subscribe('after all that the adapter subscribes to');
+  // Replies arrive in order, so once this subscription is confirmed, those of the adapter are active too.
+  await listener.subscribe('barrier');
   return io;
 }
 
@@ -33,9 +35,9 @@ async function listen() {
   });
   await new Promise((done) => http.listen(0, '127.0.0.1', done));
   const client = connect(`http://127.0.0.1:${http.address().port}`);
-  client.on('joined', () => job.mark('ready'));
-  client.on('all', (number) => job.mark(`all ${job.number}: ${number}`));
-  client.on('room', (number) => job.mark(`room: ${number}`));
+  client.on('joined', () => job.record('ready'));
+  client.on('all', (number) => job.record(`all ${job.number}: ${number}`));
+  client.on('room', (number) => job.record(`room: ${number}`));
 }
 
 async function send() {
@@ -43,12 +45,12 @@ async function send() {
   if (!isStreams) {
     while ((await io.of('/').adapter.serverCount()) < job.processes + 1) await job.sleep(50);
   }
-  for await (const number of job.own()) {
+  for await (const number of job.assignedNumbers()) {
     io.emit('all', number);
     io.to(`room ${number % job.processes}`).emit('room', number);
     await job.sleep(1);
   }
-  await job.sleep(1_000); // nothing tells when the last message has left
+  await job.sleep(1_000); // there is no way to wait until the last message has been sent
 }
 
 if (process.argv.includes('listen')) listen();

@@ -1,1 +1,1 @@
-"""What the compatibility runs share: servers, a bare RESP client, packages, the matrix and its table."""
+"""Code shared by the compatibility tests: server processes, a minimal RESP client, package installation and result tables."""

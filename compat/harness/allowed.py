@@ -1,141 +1,146 @@
-"""What Gyre may answer otherwise than the installed Redis, and why."""
+"""The ways in which Gyre's replies may differ from those of the reference Redis (normally 7.0), each with its reason."""
 
 import re
 
-# Replies whose order says nothing.
+# Commands whose reply elements may be in any order.
 UNORDERED = [b"KEYS", b"HGETALL", b"HKEYS", b"HVALS", b"HSCAN", b"HRANDFIELD", b"SMEMBERS", b"SSCAN", b"SRANDMEMBER"]
 UNORDERED += [b"SPOP", b"SINTER", b"SUNION", b"SDIFF", b"ZSCAN", b"ZRANDMEMBER", b"GEOSEARCH", b"GEORADIUS"]
-# How collections may be held: Redis does not go back to a shorter form.
+# Any of these encodings is accepted for a collection, because Redis does not convert back to a compact one when the collection shrinks.
 ENCODINGS = [b"listpack", b"hashtable", b"intset", b"skiplist", b"quicklist"]
-TIMES = {b"TTL": 3, b"EXPIRETIME": 3, b"PTTL": 3000, b"PEXPIRETIME": 3000}
+EXPIRY_TOLERANCES = {b"TTL": 3, b"EXPIRETIME": 3, b"PTTL": 3000, b"PEXPIRETIME": 3000}
 
 
 def is_allowed(command, redis, gyre):
-    """Whether `gyre` may stand in place of `redis` as the reply to `command`."""
+    """Whether the difference between the raw replies `redis` and `gyre` to `command` is acceptable."""
     name = command[0].upper()
-    both = {redis[:1], gyre[:1]}
+    reply_types = {redis[:1], gyre[:1]}
     if b"HYLL" in redis and b"HYLL" in gyre:
-        # Redis has a shorter form for HyperLogLogs of few elements.
+        # Redis uses a sparse encoding for small HyperLogLogs, and Gyre does not.
         return True
     if name == b"COMMAND" and b"no key arguments" in redis and b"Invalid command" in gyre:
-        # Of a command that Gyre does not have.
+        # The argument is a command that Gyre does not support.
         return True
-    if both == {b"-"} and redis.decode(errors="replace") == gyre.decode():
-        # Errors are UTF-8, whatever they repeat.
+    if reply_types == {b"-"} and redis.decode(errors="replace") == gyre.decode():
+        # Gyre's errors are valid UTF-8, even if they quote an argument that is not.
         return True
     if name == b"ACL" and b"This user has no permissions" in redis:
-        # Since 7.2 the user is named.
+        # Since Redis 7.2, the error names the user.
         return redis.split(b" has ", 1)[1] == gyre.split(b" has ", 1)[1]
-    if name in TIMES and both == {b":"}:
-        # The two servers got the command that set the time one after the other.
-        return abs(int(redis[1:]) - int(gyre[1:])) <= TIMES[name]
+    if name in EXPIRY_TOLERANCES and reply_types == {b":"}:
+        # The servers received the command that set the expiry at slightly different times.
+        return abs(int(redis[1:]) - int(gyre[1:])) <= EXPIRY_TOLERANCES[name]
     if name in (b"SCAN", b"RANDOMKEY", b"SLOWLOG", b"HELLO"):
-        # Cursors; which key is drawn; what was slow; the version and the connection's id.
-        return both in ({b"*"}, {b"$"}, {b"%"})
-    if name in (b"EXPIRE", b"PEXPIRE") and both == {b":"}:
-        # Whether a time from now on is later than one that was set as far ahead some milliseconds ago.
-        return any(word.upper() in (b"GT", b"LT") for word in command)
-    if name == b"DBSIZE" and both == {b":"}:
-        # Redis counts keys that have expired until it looks at them.
+        # Cursors, random keys, slow log entries, the server version and the connection ID differ.
+        return reply_types in ({b"*"}, {b"$"}, {b"%"})
+    if name in (b"EXPIRE", b"PEXPIRE") and reply_types == {b":"}:
+        # GT and LT may compare a TTL with an equal one that was set milliseconds earlier, so the result depends on timing.
+        return any(arg.upper() in (b"GT", b"LT") for arg in command)
+    if name == b"DBSIZE" and reply_types == {b":"}:
+        # Redis counts an expired key until it is accessed.
         return int(gyre[1:]) <= int(redis[1:])
     if name == b"CLIENT" and command[1:2] and command[1].upper() == b"GETNAME":
-        # Since 7.2 a HELLO that is refused names nothing.
-        return both <= {b"$", b"_"}
+        # Since Redis 7.2, a HELLO that fails does not set the client name.
+        return reply_types <= {b"$", b"_"}
     if name.startswith(b"SORT") and b"converted into double" in redis:
-        # It does not clear errno: once something was out of range, it takes no number for one. Its own suite has texts that are none.
+        # Redis does not clear errno, so after one out-of-range number it rejects valid numbers too. Redis's test suite covers values that
+        # really are not numbers.
         return gyre[:1] == b"*"
     if name.startswith(b"SORT") and b"\x00" in redis:
-        # Redis compares texts as C does, up to a zero byte.
-        return sorted(numbers(redis), key=str) == sorted(numbers(gyre), key=str)
+        # Redis compares strings as C does, only up to the first NUL byte.
+        return sorted(normalized_lines(redis), key=str) == sorted(normalized_lines(gyre), key=str)
     if name in (b"HSCAN", b"SSCAN", b"ZSCAN") and (command[2:3] != [b"0"] or b"\r\n0\r\n" not in redis[:12]):
-        # Cursors, and where pages end.
+        # Cursors and page boundaries differ.
         return redis[:1] == gyre[:1]
     if name in UNORDERED and redis[:1] == gyre[:1] and redis[:1] in (b"*", b"~", b"%"):
-        return sorted(numbers(redis), key=str) == sorted(numbers(gyre), key=str)
-    if b"LEX" in name or any(word.upper() == b"BYLEX" for word in command):
-        # Members by name, though their scores differ: Redis promises nothing.
+        return sorted(normalized_lines(redis), key=str) == sorted(normalized_lines(gyre), key=str)
+    if b"LEX" in name or any(arg.upper() == b"BYLEX" for arg in command):
+        # Redis leaves lexicographic ranges undefined if the members have different scores.
         return redis[:1] == gyre[:1]
-    if name == b"CONFIG" and any(b"*" in word or b"?" in word for word in command[2:]):
-        # Gyre has settings of its own.
+    if name == b"CONFIG" and any(b"*" in arg or b"?" in arg for arg in command[2:]):
+        # Patterns match Gyre's own settings too.
         return redis[:1] == gyre[:1]
-    if name in (b"ZRANK", b"ZREVRANK") and both == {b"-"}:
-        # They take WITHSCORE since 7.2.
+    if name in (b"ZRANK", b"ZREVRANK") and reply_types == {b"-"}:
+        # These commands accept WITHSCORE since Redis 7.2.
         return b"wrong number of arguments" in redis
-    if name.startswith(b"PF") and both == {b"-"}:
-        # Of two wrong keys either may be named.
+    if name.startswith(b"PF") and reply_types == {b"-"}:
+        # If two keys are invalid, the error may be about either one.
         return redis.startswith(b"-WRONGTYPE") and gyre.startswith(b"-WRONGTYPE")
     if name.startswith((b"Z", b"GEO")) and redis[:1] == gyre[:1]:
-        # Since 7.2 scores have no more digits than it takes.
-        return numbers(redis) == numbers(gyre)
+        # Since Redis 7.2, scores are printed in the shortest form that round-trips.
+        return normalized_lines(redis) == normalized_lines(gyre)
     if name == b"COMMAND" and b"wrong number of arguments for 'command|getkeys" in redis:
-        # They take a command without arguments since 7.2.
+        # Since Redis 7.2, COMMAND GETKEYS and GETKEYSANDFLAGS accept a command without arguments.
         return True
     if name == b"XINFO":
-        # Since 7.2 there are other times of consumers, and who asks in vain is one. How many nodes a tree has is Redis's own.
+        # Redis 7.2 changed the time fields of consumers, and creates a consumer even if its read returns nothing. The number of radix tree
+        # nodes is an implementation detail of Redis.
         subcommand = command[1].upper() if command[1:] else b""
         if subcommand == b"CONSUMERS" or len(command) > 3:
             return redis[:1] == gyre[:1]
-        own = rb"(consumers|radix-tree-nodes)\r\n:\d+"
+        ignored = rb"(consumers|radix-tree-nodes)\r\n:\d+"
         if b"9223372036854775807" in redis:
-            # 7.0 subtracts what a client says was read, however much that is.
-            own = rb"(consumers|radix-tree-nodes|lag)\r\n:-?\d+"
-        return re.sub(own, b"", redis) == re.sub(own, b"", gyre)
-    if name == b"XGROUP" and both == {b":"}:
+            # Redis 7.0 computes the lag from the client's ENTRIESREAD, however large that is.
+            ignored = rb"(consumers|radix-tree-nodes|lag)\r\n:-?\d+"
+        return re.sub(ignored, b"", redis) == re.sub(ignored, b"", gyre)
+    if name == b"XGROUP" and reply_types == {b":"}:
         return command[1].upper() == b"CREATECONSUMER"
-    if name == b"XPENDING" and both == {b"*"}:
-        # For how long an entry has been idle.
-        (texts, times), (own_texts, own_times) = (
+    if name == b"XPENDING" and reply_types == {b"*"}:
+        # The idle times of entries differ slightly.
+        (texts, times), (gyre_texts, gyre_times) = (
             (re.sub(rb":\d+", b"", reply), re.findall(rb":(\d+)", reply)) for reply in (redis, gyre)
         )
-        return texts == own_texts and all(abs(int(one) - int(other)) < 3000 for one, other in zip(times, own_times, strict=True))
+        return texts == gyre_texts and all(abs(int(one) - int(other)) < 3000 for one, other in zip(times, gyre_times, strict=True))
     if name == b"MEMORY":
-        # What a key takes, in Redis also after it has expired.
-        return both <= {b":", b"_", b"$"}
-    if name == b"OBJECT" and both == {b"$"} and command[1].upper() == b"ENCODING":
+        # Memory usage differs, and Redis also reports it for a key that has expired.
+        return reply_types <= {b":", b"_", b"$"}
+    if name == b"OBJECT" and reply_types == {b"$"} and command[1].upper() == b"ENCODING":
         return all(reply.split(b"\r\n")[1] in ENCODINGS for reply in (redis, gyre))
-    # In how many places a value is used: Redis shares small numbers.
-    return name == b"OBJECT" and both == {b":"}
+    # OBJECT REFCOUNT differs, because Redis shares small integers.
+    return name == b"OBJECT" and reply_types == {b":"}
 
 
-def differs_since(command):
-    """Whether versions after 7.0 may take `command` for another: no hexadecimal scores, the least numbers as indices, names up to a zero byte."""
-    words = [word.lower() for word in command]
-    if words[0] == b"lset":
-        return words[2:3] == [b"-9223372036854775807"]
-    return any(b"0x" in word for word in words) or b"setname" in words and any(b"\x00" in word for word in words)
+def is_parsed_differently_after_7_0(command):
+    """Whether servers newer than Redis 7.0 may parse `command` differently.
+
+    They reject hexadecimal scores, treat the most negative list indexes differently, and cut client names at a NUL byte.
+    """
+    args = [arg.lower() for arg in command]
+    if args[0] == b"lset":
+        return args[2:3] == [b"-9223372036854775807"]
+    return any(b"0x" in arg for arg in args) or b"setname" in args and any(b"\x00" in arg for arg in args)
 
 
-def is_newer(command, other, gyre):
-    """Whether `gyre` is what Redis 7.2 answers, and `other` what Valkey does since version 8."""
+def is_valkey_difference(command, other, gyre):
+    """Whether the replies differ only because Gyre follows Redis 7.2 and `other` comes from Valkey 8 or later."""
     name = command[0].upper()
     if other.startswith(b"-ERR unknown type name") or b"member" in gyre and b"does not exist" in other:
         return True
     if name.endswith(b"SCAN") and (b"invalid cursor" in other or b"invalid cursor" in gyre):
-        # What is no cursor at all is read in another way.
+        # Invalid cursors are parsed differently.
         return True
     if name == b"ACL" and b"databases" in other:
-        # Users may be confined to databases.
+        # Valkey can restrict a user to some databases.
         return True
     if name in (b"BITCOUNT", b"BITPOS", b"GETEX") and (other[:1] == b"-" or len(command) == 3):
-        # The options are looked at before the key, and BITCOUNT needs no end.
+        # Valkey validates the options before it looks up the key, and its BITCOUNT does not require an end index.
         return True
     if other[:1] == gyre[:1] == b"-":
-        # Other words.
+        # The error messages are worded differently.
         texts = [b"not allowed inside a transaction", b"called from script", b"on @user_script", b"Unbalanced '", b"-NOSCRIPT"]
         return any(text in other for text in texts)
     return name == b"OBJECT" and {other, gyre} == {b"$6\r\nembstr\r\n", b"$3\r\nraw\r\n"}
 
 
-def numbers(reply):
-    """The lines of a reply without lengths, numbers as numbers."""
+def normalized_lines(reply):
+    """Splits a reply into lines, drops the bulk lengths, and parses the lines that are numbers."""
     lines = [line.lstrip(b",") for line in reply.split(b"\r\n") if not line.startswith(b"$")]
     return [as_number(line) for line in lines]
 
 
 def as_number(line):
-    """The number that a line says, or the line."""
+    """Returns `line` as a float if it is a number, and otherwise unchanged."""
     try:
         number = float(line)
     except ValueError:
         return line
-    return line if number != number else number + 0.0  # nan equals nothing; -0.0 is shown as 0.0
+    return line if number != number else number + 0.0  # NaN is not equal to itself; adding 0.0 turns -0.0 into 0.0

@@ -1,31 +1,31 @@
-"""Test CAs and their certificates, made by openssl."""
+"""Creates test CAs and certificates with openssl."""
 
 import os
 import ssl
 import subprocess
 
 
-class Authority:
-    """A CA in the file `ca`, and one certificate of it in `cert` and `key`."""
+class CertificateAuthority:
+    """A CA and one certificate signed by it. `ca`, `cert` and `key` are file paths."""
 
     def __init__(self, directory, name):
-        ends = ("ca", "ca-key", "crt", "key")
-        self.ca, ca_key, self.cert, self.key = (os.path.join(directory, f"{name}.{end}") for end in ends)
+        extensions = ("ca", "ca-key", "crt", "key")
+        self.ca, ca_key, self.cert, self.key = (os.path.join(directory, f"{name}.{extension}") for extension in extensions)
         _issue(f"{name} CA", self.ca, ca_key)
         _issue(name, self.cert, self.key, "-CA", self.ca, "-CAkey", ca_key, "-addext", "basicConstraints=CA:FALSE")
 
     def flags(self):
-        """For a node that shows the certificate."""
+        """The flags that make a node present the certificate."""
         return ["--tls-cert-file", self.cert, "--tls-key-file", self.key]
 
     def context(self):
-        """For a client that shows it, to whomever."""
+        """An SSL context for a client that presents the certificate and does not verify the server."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(self.cert, self.key)
         return context
 
 
-def _issue(name, cert, key, *more):
+def _issue(name, cert, key, *options):
     command = ["openssl", "req", "-x509", "-nodes", "-newkey", "ed25519", "-subj", f"/CN={name}"]
-    subprocess.run([*command, "-out", cert, "-keyout", key, *more], check=True, capture_output=True)
+    subprocess.run([*command, "-out", cert, "-keyout", key, *options], check=True, capture_output=True)

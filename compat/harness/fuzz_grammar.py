@@ -4,8 +4,8 @@ import dataclasses
 
 from harness import fuzz_values as values
 
-MANY = 300
-"""Repetitions of an argument in a wide command: more than fit in a byte."""
+MANY_REPEATS = 300
+"""How often an argument is repeated in a very long command: more than a one-byte count can hold."""
 
 
 @dataclasses.dataclass
@@ -21,7 +21,7 @@ class Spec:
 
 
 def discover(node):
-    """Every command and subcommand of the server behind the `Resp` connection `node`, sorted by name."""
+    """Lists every command and subcommand of a server, sorted by name. `node` is a `Resp` connection."""
     specs = []
 
     def add(infos, docs):
@@ -68,66 +68,66 @@ class Samples:
 
 
 class Generator:
-    """Makes commands with the random source `rng`. Most follow their grammar; some are then mutated."""
+    """Generates commands from the random source `rng`. Most follow their grammar, and some are then mutated."""
 
     def __init__(self, rng, samples):
         self.rng, self.samples = rng, samples
-        self.spec, self.edge_share, self.repeats, self.last_key = None, 0.0, 1, ""
-        self.focus = []
-        """If not empty, the keys that nearly all commands get."""
+        self.spec, self.edge_probability, self.repeats, self.last_key = None, 0.0, 1, ""
+        self.focus_keys = []
+        """If not empty, nearly all commands use these keys."""
 
     def command(self, spec):
-        """The words of one request for `spec`."""
+        """Returns the arguments of one request for `spec`, including the command name."""
         rng = self.rng
         # One count for all repeated arguments, so that `numkeys`, keys, weights and stream ids agree.
-        self.spec, self.edge_share, self.repeats = spec, rng.choice([0, 0.15, 0.3, 0.6]), rng.choice([1, 1, 1, 2, 2, 3, 20])
-        if self.edge_share == 0 and rng.random() < 0.02:
-            self.repeats = MANY
-        words = self._sequence(spec.arguments)
+        self.spec, self.edge_probability, self.repeats = spec, rng.choice([0, 0.15, 0.3, 0.6]), rng.choice([1, 1, 1, 2, 2, 3, 20])
+        if self.edge_probability == 0 and rng.random() < 0.02:
+            self.repeats = MANY_REPEATS
+        args = self._sequence(spec.arguments)
         while rng.random() < 0.15:
-            self._mutate(words)
-        return spec.name.split("|") + words
+            self._mutate(args)
+        return spec.name.split("|") + args
 
     def key(self, group=None):
-        """A key: mostly one that suits commands of `group`."""
+        """Returns a random key, usually of a type that suits the commands of `group`."""
         rng, draw = self.rng, self.rng.random()
         keys = values.keys_for(rng, group)
-        if self.focus and draw > 0.05:
-            self.last_key = rng.choice(self.focus)
+        if self.focus_keys and draw > 0.05:
+            self.last_key = rng.choice(self.focus_keys)
         elif draw > 0.1 or not self.last_key:
-            self.last_key = rng.choice(values.ODD_KEYS if draw < 0.2 else list(keys) if keys and draw > 0.35 else values.ALL_KEYS)
+            self.last_key = rng.choice(values.UNUSUAL_KEYS if draw < 0.2 else list(keys) if keys and draw > 0.35 else values.ALL_KEYS)
         return self.last_key
 
-    def _sequence(self, arguments):
-        words = []
-        for argument in arguments:
+    def _sequence(self, grammar):
+        args = []
+        for argument in grammar:
             is_repeated = "multiple" in argument["flags"]
             if "optional" not in argument["flags"] or self.rng.random() < (0.7 if is_repeated else 0.4):
-                words += self._argument(argument)
-        return words
+                args += self._argument(argument)
+        return args
 
     def _argument(self, argument):
-        words = [argument["token"]] if argument["token"] else []
+        args = [argument["token"]] if argument["token"] else []
         # The grammar does not say whether a token is repeated with its value.
-        repeated_token = words[:] if self.rng.random() < 0.5 and argument["token"] != "WEIGHTS" else []
+        repeated_token = args[:] if self.rng.random() < 0.5 and argument["token"] != "WEIGHTS" else []
         for index in range(self.repeats if "multiple" in argument["flags"] else 1):
-            words += repeated_token if index else []
+            args += repeated_token if index else []
             if argument["type"] == "oneof":
-                words += self._argument(self.rng.choice(argument["arguments"]))
+                args += self._argument(self.rng.choice(argument["arguments"]))
             elif argument["type"] == "block":
-                words += self._sequence(argument["arguments"])
+                args += self._sequence(argument["arguments"])
             elif argument["type"] != "pure-token":
-                words.append(self._value(argument["name"], argument["type"]))
-        return words
+                args.append(self._value(argument["name"], argument["type"]))
+        return args
 
     def _value(self, name, kind):
         if kind == "key":
             return self.key(self.spec.group)
         rng, samples = self.rng, self.samples
-        is_edge = rng.random() < self.edge_share
+        is_edge = rng.random() < self.edge_probability
         if name in ("serialized-value", "rows"):
             payload = rng.choice(list(samples.payloads.values()))
-            return values.damaged_payload(rng, payload) if rng.random() < 0.6 else payload
+            return values.corrupt_payload(rng, payload) if rng.random() < 0.6 else payload
         if name == "context":
             context = samples.contexts.get(self.last_key, b"")
             return rng.choice([context[:-1], context + b"A", samples.contexts["siblings"]] if is_edge else [context, b""])
@@ -141,22 +141,22 @@ class Generator:
         ordinary, edges = pool or values.BY_TYPE.get(kind, values.STRINGS)
         return rng.choice(edges if is_edge else ordinary)
 
-    def _mutate(self, words):
-        """Breaks the grammar: drops, repeats, swaps or inserts words."""
+    def _mutate(self, args):
+        """Violates the grammar: drops, repeats, moves, inserts or replaces arguments."""
         rng = self.rng
-        at, other = rng.randint(0, len(words)), rng.randint(0, len(words))
+        index, other = rng.randint(0, len(args)), rng.randint(0, len(args))
         keywords = _tokens(self.spec.arguments) or ["NX"]
         pool = rng.choice([keywords] * 3 + [values.INTEGERS[1], values.DOUBLES[1], values.STRINGS[1], values.ALL_KEYS])
         match rng.randrange(6):
             case 0:
-                del words[at:]
+                del args[index:]
             case 1:
-                del words[at : at + 1]
+                del args[index : index + 1]
             case 2:
-                words += words[at : at + 3]
+                args += args[index : index + 3]
             case 3:
-                words[at:at] = [words.pop(other)] if other < len(words) else []
+                args[index:index] = [args.pop(other)] if other < len(args) else []
             case 4:
-                words.insert(at, rng.choice(pool))
+                args.insert(index, rng.choice(pool))
             case _:
-                words[at : at + 1] = [rng.choice(pool)]
+                args[index : index + 1] = [rng.choice(pool)]

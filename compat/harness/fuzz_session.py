@@ -1,4 +1,4 @@
-"""One connection of the command fuzzer: sends its requests, and checks that each one is answered."""
+"""One connection of the command fuzzer: sends its requests, and checks that each one gets a reply."""
 
 import contextlib
 import io
@@ -6,12 +6,12 @@ import select
 import threading
 import time
 
-from harness.resp import Resp, RespError, Wire, encode
+from harness.resp import Resp, RespError, RawResp, encode
 
 HANG_SECONDS = 60.0
-"""A connection that receives nothing for this long hangs."""
+"""A connection that receives nothing for this long is reported as hung."""
 UNBLOCK_SECONDS = 0.03
-"""After this much silence a blocking command is ended with `CLIENT UNBLOCK`."""
+"""If nothing arrives for this long, the fuzzer ends a blocking command with `CLIENT UNBLOCK`."""
 RECEIVED_BYTES_MAX = 8 << 20
 """The fuzzer disconnects rather than read more than this, as any client may."""
 
@@ -25,15 +25,15 @@ class Finding(Exception):
     """The server has panicked, hung, or used too much memory."""
 
 
-class _Enough(Exception):
-    """More than `RECEIVED_BYTES_MAX` have arrived."""
+class _EndSession(Exception):
+    """Ends a session without a finding: more than `RECEIVED_BYTES_MAX` have arrived, or the fuzzer is locked out."""
 
 
 class _Receiver(io.RawIOBase):
-    """A socket's input, which calls `on_silence` while nothing arrives."""
+    """Reads from a socket, and calls `on_idle` periodically while no data arrives."""
 
-    def __init__(self, socket, on_silence):
-        self.socket, self.on_silence, self.received = socket, on_silence, 0
+    def __init__(self, socket, on_idle):
+        self.socket, self.on_idle, self.received = socket, on_idle, 0
 
     def readable(self):
         return True
@@ -43,54 +43,54 @@ class _Receiver(io.RawIOBase):
         while not select.select([self.socket], [], [], UNBLOCK_SECONDS)[0]:
             if time.monotonic() > deadline:
                 raise TimeoutError
-            self.on_silence()
+            self.on_idle()
         count = self.socket.recv_into(buffer)
         self.received += count
         if self.received > RECEIVED_BYTES_MAX:
-            raise _Enough
+            raise _EndSession
         return count
 
 
 class Session(threading.Thread):
-    """Sends `requests`, which are pairs of a name in the command table and words, to `address`.
+    """Sends `requests` to `address`. Each request is a pair: its name in the command table, and its arguments.
 
-    `style` is `plain` (one request at a time), `pipelined`, or `abandoned` (the client disconnects without reading). With `may_close`,
-    the server may close the connection early. Afterwards `finding` is what went wrong, if anything, and `succeeded` has the names that
-    got a reply other than an error.
+    `style` is `plain` (one request at a time), `pipelined`, or `abandoned` (the client disconnects without reading). With
+    `may_close`, the server may close the connection early. Afterwards `finding` describes the failure, if any, and `succeeded`
+    holds the names of the commands that got a reply other than an error.
     """
 
     def __init__(self, address, requests, style, may_close):
         super().__init__(daemon=True)
         self.address, self.requests, self.style, self.may_close = address, requests, style, may_close
-        self.finding, self.succeeded, self.answered, self.client_id = None, set(), 0, None
+        self.finding, self.succeeded, self.reply_count, self.client_id = None, set(), 0, None
         self.released = threading.Event()
         """Set when the session has ended, or is waiting in an `UNINTERRUPTIBLE` command."""
 
     def run(self):
         try:
-            wire = Wire(self.address, HANG_SECONDS)
-            with wire.socket:
-                wire.reader.close()
-                wire.reader = io.BufferedReader(_Receiver(wire.socket, self._unblock))
-                self._converse(wire)
+            connection = RawResp(self.address, HANG_SECONDS)
+            with connection.socket:
+                connection.reader.close()
+                connection.reader = io.BufferedReader(_Receiver(connection.socket, self._unblock))
+                self._send_and_receive(connection)
         except TimeoutError:
-            self.finding = f"hang: {self.address} sent nothing for {HANG_SECONDS:g} s after {self.answered} replies"
-        except _Enough:
+            self.finding = f"hang: {self.address} sent nothing for {HANG_SECONDS:g} s after {self.reply_count} replies"
+        except _EndSession:
             pass
         except OSError as error:
-            self.finding = None if self.may_close else f"{self.address} after {self.answered} replies: {error}"
+            self.finding = None if self.may_close else f"{self.address} after {self.reply_count} replies: {error}"
         except (Finding, ValueError) as error:
-            self.finding = f"{self.address} after {self.answered} replies: {error}"
+            self.finding = f"{self.address} after {self.reply_count} replies: {error}"
         finally:
             self.released.set()
 
-    def _converse(self, wire):
-        self.client_id = wire.ask([["CLIENT", "ID"]])[0][1:-2]
+    def _send_and_receive(self, connection):
+        self.client_id = connection.pipeline([["CLIENT", "ID"]])[0][1:-2]
         # QUIT is allowed in every state, and the server closes the connection only after everything before it is done.
         requests = [*self.requests, ("quit", ["QUIT"])]
-        unsent = [encode(words) for _, words in requests]
+        unsent = [encode(args) for _, args in requests]
         if self.style == "abandoned":
-            wire.socket.sendall(b"".join(unsent[:-1]))
+            connection.socket.sendall(b"".join(unsent[:-1]))
             return
         for name, _ in requests:
             count = 1 if self.style == "plain" and name not in IRREGULAR else len(unsent)
@@ -101,7 +101,7 @@ class Session(threading.Thread):
                 count = min(count, names.index("quit")) if "quit" in names else count
             if unsent:
                 try:
-                    wire.socket.sendall(b"".join(unsent[:count]))
+                    connection.socket.sendall(b"".join(unsent[:count]))
                 except (BrokenPipeError, ConnectionResetError):
                     # The server closes the connection at an early QUIT, while later requests are still being sent.
                     if not any(name == "quit" for name, _ in requests[-len(unsent) :][: count - 1]):
@@ -109,53 +109,53 @@ class Session(threading.Thread):
                     return
                 del unsent[:count]
             if name in IRREGULAR:
-                self._drain(wire, name)
+                self._drain(connection, name)
                 return
-            self._note(name, self._next_reply(wire))
+            self._record_reply(name, self._next_reply(connection))
 
-    def _drain(self, wire, name):
+    def _drain(self, connection, name):
         """Reads until the server closes the connection. `name` is the first `IRREGULAR` command."""
-        if self.answered == len(self.requests):
-            if (reply := self._next_reply(wire)) != b"+OK\r\n" and not self.may_close:
-                raise Finding(f"a reply too many, or a malformed one: {reply[:200]!r}")
+        if self.reply_count == len(self.requests):
+            if (reply := self._next_reply(connection)) != b"+OK\r\n" and not self.may_close:
+                raise Finding(f"an extra or malformed reply: {reply[:200]!r}")
         # The connection is reset if requests follow an early QUIT.
         with contextlib.suppress(ConnectionResetError):
-            self._note(name, wire.reader.read())
+            self._record_reply(name, connection.reader.read())
 
     @staticmethod
-    def _next_reply(wire):
+    def _next_reply(connection):
         """The next reply that is not a RESP3 push."""
-        while (reply := wire.reply()).startswith(b">"):
+        while (reply := connection.read_reply()).startswith(b">"):
             pass
         return reply
 
-    def _note(self, name, reply):
-        self.answered += 1
+    def _record_reply(self, name, reply):
+        self.reply_count += 1
         if reply and not reply.startswith((b"-", b"+QUEUED")):
             self.succeeded.add(name)
 
     def _unblock(self):
-        if any(name in UNINTERRUPTIBLE for name, _ in self.requests[self.answered :]):
+        if any(name in UNINTERRUPTIBLE for name, _ in self.requests[self.reply_count :]):
             self.released.set()
         try:
             with Resp(self.address) as node:
                 node.call("CLIENT", "UNBLOCK", self.client_id or 0)
         except (OSError, RespError):
-            # A fuzzed password or client limit may lock the fuzzer out. Then a blocked command cannot be told from a hang.
+            # A fuzzed password or client limit may lock the fuzzer out. A blocked command is then indistinguishable from a hang.
             if self.may_close:
-                raise _Enough from None
+                raise _EndSession from None
 
     def transcript(self):
         """The requests, one on each line, with the first unanswered one marked."""
         lines = [f"  {self.address}, {self.style}:"]
-        for index, (_, words) in enumerate(self.requests):
-            lines.append(f"  {'>' if index == self.answered else ' '} " + " ".join(map(_shown, words)))
+        for index, (_, args) in enumerate(self.requests):
+            lines.append(f"  {'>' if index == self.reply_count else ' '} " + " ".join(map(_quote, args)))
         return "\n".join(lines)
 
 
-def _shown(word):
-    """`word` as redis-cli reads it; a long one is shortened."""
-    data = word if isinstance(word, bytes) else str(word).encode()
+def _quote(arg):
+    """Quotes `arg` in redis-cli syntax, and truncates it if it is long."""
+    data = arg if isinstance(arg, bytes) else str(arg).encode()
     limit = 400 if b"\x00" in data else 60
     text = "".join(chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in data[:limit])
     text += f"...({len(data)} bytes)" if len(data) > limit else ""

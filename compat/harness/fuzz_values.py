@@ -7,11 +7,11 @@ import hashlib
 
 U64_MAX = 2**64 - 1
 LARGE = 1_500
-"""Elements of a large collection: more than a node reads or sends as a whole."""
+"""The size of a large collection: too many elements for a node to read or send in one piece."""
 
 LIBRARY = """#!lua name=fuzz
 redis.register_function('run', function(keys, args) return redis.pcall(unpack(args)) end)
-redis.register_function{function_name='look', callback=function(keys) return #keys end, flags={'no-writes'}}"""
+redis.register_function{function_name='count_keys', callback=function(keys) return #keys end, flags={'no-writes'}}"""
 
 WRAPPERS = [
     "return redis.pcall(unpack(ARGV))",
@@ -25,7 +25,7 @@ WRAPPERS = [
 SCRIPTS = ["return 1", "return {KEYS, ARGV}", "return redis.call('type', KEYS[1])", "return {err=ARGV[1]}",
            "return {ok=ARGV[1]}", "error(ARGV[1])"]  # fmt: skip
 
-_NUMBERED = [word for number in range(LARGE) for word in (number, f"m{number}")]
+_NUMBERED = [arg for number in range(LARGE) for arg in (number, f"m{number}")]
 _LAST_ID = f"{U64_MAX}-{U64_MAX}"
 
 
@@ -76,17 +76,17 @@ KEYS = {
                          "XGROUP CREATE @ h $", "XREADGROUP GROUP g c COUNT 3 STREAMS @ >", "XDEL @ 1-2"),
         "empty-stream": _lines("XGROUP CREATE @ g $ MKSTREAM"),
         "full-stream": _lines(f"XADD @ {_LAST_ID} a 1", "XGROUP CREATE @ g 0", "XREADGROUP GROUP g c STREAMS @ >"),
-        "worn-stream": _lines("XADD @ 1-1 a 1", f"XSETID @ 2-0 ENTRIESADDED {2**63 - 1}",
+        "max-count-stream": _lines("XADD @ 1-1 a 1", f"XSETID @ 2-0 ENTRIESADDED {2**63 - 1}",
                               f"XGROUP CREATE @ g 0 ENTRIESREAD {2**63 - 1}"),
     },
 }  # fmt: skip
 """By command group: each key, with the commands that create it. `@` stands for the key."""
 
 KEY_GROUPS = {"bitmap": ["string"], "gyre": ["string"], "geo": ["geo", "geo", "sorted-set"], "sorted-set": ["sorted-set"] * 4 + ["set"]}
-"""The groups of keys that suit a group of commands, where that is not just the group itself."""
+"""Maps a command group to the groups in `KEYS` that suit it. By default, that is the group of the same name."""
 
 ALL_KEYS = [key for keys in KEYS.values() for key in keys]
-ODD_KEYS = ["missing", "missing", "other", "", "{}", "{a}b", b"\xff\x00\r\n", "k" * 1_000]
+UNUSUAL_KEYS = ["missing", "missing", "other", "", "{}", "{a}b", b"\xff\x00\r\n", "k" * 1_000]
 
 _LIMITS = [2**bits + step for bits in (7, 8, 14, 16, 20, 23, 31, 32, 48, 53, 62, 63, 64) for step in (-1, 0, 1)]
 _EXTREMES = [2**63 - 1, -(2**63), -(2**63) + 1, 2**63 - 2, (2**63 - 1) // 1_000, 2**62, U64_MAX, 0, -1]
@@ -145,13 +145,13 @@ BY_NAME = {
     "rule": (_ACL_RULES, ["", "(", ")", "()", "((", "%", "%~", "%RW", "+", "+|", "+@", "#", "!", "#" + "é" * 32, "+get|", "~ ", b"~\xff"]),
     "script": (SCRIPTS, ["", "return (", "#!", "#!lua flags=", "#!lua flags=no-writes\nreturn 1", b"\x1bLua", b"\xff"]),
     "sha1": ([hashlib.sha1(script.encode()).hexdigest() for script in SCRIPTS], ["", "0" * 40, "é" * 20, b"\xff" * 40]),
-    "function": (["run", "look"], STRINGS[1]),
+    "function": (["run", "count_keys"], STRINGS[1]),
     "function-code": ([LIBRARY], ["", "#!lua", "#!lua name=", "#!lua name=x\n", "#!lua name=x\nredis.register_function()", b"#!\xff"]),
     "library-name": (["fuzz", "x"], STRINGS[1]),
     "ip-port": (["127.0.0.1:1"], STRINGS[1]),
     "file": (["CURRENT"], STRINGS[1] + ["..", "."]),
 }  # fmt: skip
-"""Arguments that `COMMAND DOCS` only calls a string or an integer."""
+"""Pools by argument name, for arguments that `COMMAND DOCS` describes only as a string or an integer."""
 
 BY_COMMAND = {
     ("stream", "start"): (["-", "0", "1-2"], STREAM_IDS[1]),
@@ -164,7 +164,7 @@ BY_COMMAND = {
     **{("sorted-set", name): ([0, 0, 1, -1, -1, 5], INTEGERS[1] + 8 * _BOUNDS) for name in ("start", "stop")},
     **{("sorted-set", name): DOUBLES for name in ("increment", "weight")},
 }
-"""The same for one command, or for one group of commands."""
+"""Pools by command (or command group) and argument name. These override `BY_NAME`."""
 
 SETTING_VALUES = [0, 0, 1, 1, 2, 10, 100, 60_000, 86_400, 1_000_000, "1mb", "17179869183gb", "yes", "no", "one", "all", "strict", "AKE",
                   "cluster", "allkeys-lru", "volatile-ttl", "nan", "", 2**31 - 1, 2**63 - 1, U64_MAX, -1,
@@ -176,20 +176,20 @@ def keys_for(rng, group):
     return KEYS.get(rng.choice(KEY_GROUPS.get(group, [group])), {})
 
 
-def creation(key):
+def setup_commands(key):
     """The commands that create `key` of `KEYS`."""
     commands = next(keys[key] for keys in KEYS.values() if key in keys)
-    return [[key if word == "@" else word for word in words] for words in commands]
+    return [[key if arg == "@" else arg for arg in args] for args in commands]
 
 
-def damaged_payload(rng, payload):
-    """A `DUMP` payload with a few bytes changed and a valid checksum, so that the value's parser sees it."""
+def corrupt_payload(rng, payload):
+    """Changes a few bytes of a `DUMP` payload, and recomputes the checksum so that the payload reaches the value parser."""
     body = bytearray(payload[:-10])
     for _ in range(rng.randint(1, 3)):
-        at = rng.randrange(len(body))
+        offset = rng.randrange(len(body))
         lengths = [b"\x81" + b"\xff" * 8, b"\x81\x7f" + b"\xff" * 7]
         new = rng.choice([b"\x00", b"\x01", b"\xff", b"\x7f", rng.randbytes(1), b"\xff" * 8, *lengths])
-        body[at : at + rng.choice([1, len(new)])] = new
+        body[offset : offset + rng.choice([1, len(new)])] = new
     body += payload[-10:-8]
     return bytes(body) + _crc64(body).to_bytes(8, "little")
 

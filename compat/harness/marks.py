@@ -1,24 +1,27 @@
-"""What the processes of a run have left in their file, and whether it is what the framework promises."""
+"""Reads the marks of a framework test, and checks them against the framework's guarantee.
+
+A *mark* is a line that a sender or worker appends to a shared file when it has done something, such as running a job.
+"""
 
 import os
 import time
 from collections import Counter
 
-from harness.frameworks import MISSES, REPEATS
+from harness.frameworks import AT_MOST_ONCE, AT_LEAST_ONCE
 
 READY, WRONG = "ready", "wrong"
-SHOWN = 5
+EXAMPLES_MAX = 5
 
 
 class Marks:
-    """Counts the lines of the file as it grows."""
+    """Counts the marks in a file that other processes append to."""
 
     def __init__(self, path):
-        self.path, self.offset, self.seen, self.changed = path, 0, Counter(), time.monotonic()
+        self.path, self.offset, self.seen, self.last_mark_time = path, 0, Counter(), time.monotonic()
         os.close(os.open(path, os.O_CREAT | os.O_WRONLY))
 
     def read(self):
-        """Counts what is new."""
+        """Reads and counts the complete lines that were appended since the last call."""
         with open(self.path, "rb") as file:
             file.seek(self.offset)
             new = file.read()
@@ -26,41 +29,42 @@ class Marks:
         if new:
             self.offset += len(new)
             self.seen.update(new.decode().splitlines())
-            self.changed = time.monotonic()
+            self.last_mark_time = time.monotonic()
 
     @property
     def ready(self):
-        """How many listeners have said that they hear."""
+        """The number of listeners that have reported that they are subscribed."""
         return self.seen[READY]
 
-    def has(self, expected):
-        """Whether nothing of this is missing."""
+    def has_all(self, expected):
+        """Whether all `expected` marks have been seen."""
         return self.seen.total() >= expected.total() and not expected - self.seen
 
-    def quiet_s(self):
-        """For how long nothing new has come."""
-        return time.monotonic() - self.changed
+    def idle_s(self):
+        """Seconds since the last new mark."""
+        return time.monotonic() - self.last_mark_time
 
 
-def judge(framework, expected, seen, kills):
-    """What is wrong with the marks after so many kills of a server; an empty text if nothing is."""
+def check_marks(framework, expected, seen, kills):
+    """Describes what is wrong with the marks after `kills` server kills. Returns an empty string if they are correct."""
     seen = Counter({mark: count for mark, count in seen.items() if mark != READY})
-    missing, more = expected - seen, seen - expected
-    unknown = Counter({mark: count for mark, count in more.items() if mark not in expected})
-    again = more - unknown
+    missing, surplus = expected - seen, seen - expected
+    unexpected = Counter({mark: count for mark, count in surplus.items() if mark not in expected})
+    duplicated = surplus - unexpected
     if not kills:
-        return tell({"missing": missing, "again": again, "unknown": unknown})
-    if framework.faults == REPEATS:
-        lost = missing if missing.total() > framework.may_lose * kills else Counter()
-        return tell({"lost": lost, "unknown": unknown})
-    few = missing if missing.total() > expected.total() // 2 else Counter()
-    again = again if framework.faults == MISSES else Counter()
-    # A counter whose answer was lost has counted: its values go on beyond the last job.
-    wrong = Counter({mark: count for mark, count in unknown.items() if mark.startswith(WRONG)})
-    return tell({"most are missing": few, "again": again, "unknown": wrong})
+        return summarize({"missing": missing, "duplicated": duplicated, "unexpected": unexpected})
+    if framework.guarantee == AT_LEAST_ONCE:
+        lost = missing if missing.total() > framework.losses_per_kill * kills else Counter()
+        return summarize({"lost": lost, "unexpected": unexpected})
+    too_many_missing = missing if missing.total() > expected.total() // 2 else Counter()
+    duplicated = duplicated if framework.guarantee == AT_MOST_ONCE else Counter()
+    # An increment whose reply was lost still took effect, so counter values may exceed the number of jobs. Only marks that report an error
+    # count as unexpected here.
+    wrong = Counter({mark: count for mark, count in unexpected.items() if mark.startswith(WRONG)})
+    return summarize({"missing (more than half)": too_many_missing, "duplicated": duplicated, "unexpected": wrong})
 
 
-def tell(findings):
-    """How many marks of each kind there are, and the first of them."""
-    kinds = {what: marks for what, marks in findings.items() if marks}
-    return "; ".join(f"{marks.total()} {what}: {', '.join(list(marks)[:SHOWN])}" for what, marks in kinds.items())
+def summarize(findings):
+    """Formats the number of marks in each category, with the first few as examples."""
+    categories = {category: marks for category, marks in findings.items() if marks}
+    return "; ".join(f"{marks.total()} {category}: {', '.join(list(marks)[:EXAMPLES_MAX])}" for category, marks in categories.items())

@@ -1,4 +1,4 @@
-"""The matrix: which client runs which cases, and how its runner is started."""
+"""The test matrix: which client runs which cases, and how its runner is started."""
 
 import os
 import sys
@@ -6,25 +6,25 @@ from dataclasses import dataclass
 
 from harness import packages
 
-CLIENTS = os.path.join(packages.HERE, "clients")
-NODE = os.path.join(packages.HERE, "node")
+CLIENTS = os.path.join(packages.COMPAT_DIR, "clients")
+NODE = os.path.join(packages.COMPAT_DIR, "node")
 
 COMMON = [
     "connect", "set", "strings", "collections", "binary", "empty", "unicode", "1mib", "64mib", "pipeline",
     "expiry", "counters", "mget-mset", "del-exists", "scan", "errors", "unknown", "reconnect",
 ]  # fmt: skip
-PLAIN_ONLY = ["databases", "nodes"]
+STANDALONE_ONLY = ["databases", "nodes"]
 CLI = ["resp3", "follow", "formats", "bigkeys", "memkeys", "stat", "latency", "terminal"]
 PUBSUB = ("pubsub",)
 BENCHMARK = ["bench", "bench-p16", "bench-resp3", "bench-threads", "bench-cluster"]
 
-# Left out by `--quick`.
+# Skipped by `--quick`.
 SLOW = {"64mib"}
 
 
 @dataclass(frozen=True)
 class Client:
-    """A client (or one mode of it): its name in the table, its runner, whether it is a cluster driver."""
+    """A client library, or one mode of it. `cluster` marks a Redis Cluster client, and `own_cases` are in addition to the common ones."""
 
     name: str
     runtime: str
@@ -37,17 +37,17 @@ class Client:
         """The cases this client runs, in order."""
         if self.runner == "redis_benchmark.py":
             return list(self.own_cases)
-        shared = COMMON if self.cluster else COMMON + PLAIN_ONLY
+        shared = COMMON if self.cluster else COMMON + STANDALONE_ONLY
         return shared + list(self.own_cases)
 
     def command(self):
-        """The command line of the runner and its environment; installs packages on the way."""
+        """Returns the runner's command line and environment. Installs its packages if necessary."""
         if self.runtime == "rust":
             return [packages.rust_runner()], {}
         if self.runtime == "node":
             return ["node", os.path.join(NODE, self.runner)], {"NODE_PATH": packages.node_path()}
         interpreter = packages.python() if self.runtime == "venv" else sys.executable
-        return [interpreter, "-B", os.path.join(CLIENTS, self.runner)], {"PYTHONPATH": packages.HERE}
+        return [interpreter, "-B", os.path.join(CLIENTS, self.runner)], {"PYTHONPATH": packages.COMPAT_DIR}
 
 
 ALL = [

@@ -1,4 +1,4 @@
-"""Random commands: mostly sound ones of the implemented families, some damaged, over few keys so that they meet."""
+"""Generates random commands for the differential test. Most are valid, and all use a few keys so that they interact."""
 
 KEYS = [b"a", b"b", b"{t}c", b"{t}d", b"", b"\x00\r\n\xff key"]
 TEXTS = [b"", b"x", b"hello world", b"ohmytext", b"mynewtext", b"\x00\xff\x80\r\n", b"y" * 44, b"z" * 45]
@@ -11,7 +11,7 @@ FLOATS += [b"1e4932", b"1e4933", b"-1e4932", b"1e-4940", b"1e-5000", b"0x1p16383
 FLOATS += [b"9007199254740993", b"0.30000000000000004", b"1e400", b"123456789012345678901234567890"]
 OFFSETS = [b"0", b"1", b"2", b"5", b"7", b"8", b"9", b"31", b"44", b"100", b"1000", b"-1", b"-2", b"-5", b"-100"]
 OFFSETS += [b"536870911", b"536870912", b"4294967296", b"9223372036854775807", b"-9223372036854775808", b"x", b"1.5"]
-# Nothing expires while the test runs: times are long past, now, or far off.
+# No key expires during the test: each time is in the past, now, or far in the future.
 SECONDS = [b"200000", b"100000", b"-1", b"0", b"9223372036854775807", b"9223372036854775", b"-9223372036854775808", b"x"]
 MILLIS = [b"1000000", b"100000500", b"-1", b"0", b"9223372036854775807", b"-9223372036854775808", b"1.5", b""]
 AT_SECONDS = [b"99999999999", b"33177117420", b"1", b"0", b"-5", b"9223372036854775807", b"9223372036854776", b"soon"]
@@ -25,7 +25,7 @@ COUNTS = [b"0", b"1", b"2", b"3", b"9", b"-1", b"9223372036854775807", b"9223372
 LEX_BOUNDS = [b"-", b"+", b"-", b"+", b"[a", b"(a", b"[c", b"(c", b"[", b"(", b"[m", b"a", b""]
 GET_PATTERNS = [b"*", b"{t}*", b"*->a", b"#", b"a*", b"a"]
 DEGREES = [b"13.361389", b"38.115556", b"15.087269", b"37.502669", b"0", b"-122.4", b"86", b"181", b"x"]
-# None is a time of now: the two servers get a command one after the other.
+# No ID is derived from the current time, because the two servers receive a command at different times.
 IDS = [b"1", b"1-1", b"2", b"3-1", b"5", b"5-2", b"7-0", b"12", b"0", b"0-0", b"x", b"1-", b"18446744073709551615-18446744073709551615"]
 NEW_IDS = [b"%d-%d" % (ms, number) for ms in range(1, 30) for number in (0, 1)] + [b"5-*", b"9-*", b"20-*", b"0-0", b"x"]
 PATTERNS = [b"*", b"a", b"?", b"{t}*", b"[ab]", b"[^a]", b"\\a", b"", b"*\xff*"]
@@ -59,7 +59,7 @@ POOLS = {
     "distance": [b"100", b"200", b"5000", b"0", b"-1", b"x"],
     "length": [b"m", b"km", b"ft", b"MI", b"x"],
     "side": [b"LEFT", b"right", b"LEFT", b"right", b"x"],
-    "place": [b"BEFORE", b"after", b"x"],
+    "position": [b"BEFORE", b"after", b"x"],
     "id": IDS,
     "newid": NEW_IDS,
     "from": [b"-", b"-", b"0", *IDS, *(b"(" + number for number in IDS)],
@@ -70,8 +70,8 @@ POOLS = {
     "word": [b"x", b"", b"NX", b"GET", b"BIT", b"0"],
 }
 
-# Words in capitals are sent as they are, others are drawn from their pool. `…*` stands for none to three of the options
-# of that name, `…+` for one to four times what stands before it.
+# Template syntax: an uppercase word is sent literally, and a lowercase word is replaced by a value from its entry in `POOLS`. `name*`
+# stands for zero to three of the `OPTIONS` of that name, and `name+` for one to four repetitions.
 OPTIONS = {
     "set": [*EXPIRY, "NX", "XX", "GET", "KEEPTTL"],
     "getex": [*EXPIRY, "PERSIST"],
@@ -85,7 +85,7 @@ OPTIONS = {
     "scan": ["MATCH pattern", "COUNT integer", "TYPE value"],
     "hello": ["SETNAME value"],
     "rank": ["RANK index", "COUNT count", "MAXLEN count"],
-    "walk": ["MATCH pattern", "COUNT 100"],
+    "elementscan": ["MATCH pattern", "COUNT 100"],
     "limit": ["LIMIT count"],
     "zadd": ["NX", "XX", "GT", "LT", "CH", "INCR"],
     "zrange": ["LIMIT index index", "WITHSCORES", "REV"],
@@ -119,7 +119,7 @@ HELLO offset hello*|CLIENT SETNAME value|CLIENT GETNAME|CLIENT NO-EVICT word
 SCRIPT EXISTS value+|SCRIPT FLUSH flush*|FUNCTION FLUSH flush*|FUNCTION LIST word
 SLOWLOG GET offset|LATENCY RESET value|LATENCY HISTORY value|OBJECT word key|MEMORY word key|value key value
 """
-# What there is for keys of any type.
+# Commands that accept keys of any type.
 KEYS_OF_ANY_TYPE = """
 DEL key|EXPIRE key seconds condition*|PERSIST key|TYPE key|RENAME key key|COPY key key copy*|MOVE key db|OBJECT ENCODING key
 SET key value|GET key|MGET key+|EXISTS key+|SCAN 0 scan*|SORT key sort*|SORT key ALPHA sort*|SORT_RO key sort*
@@ -127,17 +127,17 @@ SET key value|GET key|MGET key+|EXISTS key+|SCAN 0 scan*|SORT key sort*|SORT key
 HASHES = """
 HSET key field+|HSET key field+|HMSET key field+|HSETNX key member value|HGET key member|HMGET key member+|HDEL key member+
 HEXISTS key member|HLEN key|HSTRLEN key member|HKEYS key|HVALS key|HGETALL key|HINCRBY key member integer
-HINCRBYFLOAT key member float|HSCAN key 0 walk*|HRANDFIELD key 100|HRANDFIELD key 100 WITHVALUES
+HINCRBYFLOAT key member float|HSCAN key 0 elementscan*|HRANDFIELD key 100|HRANDFIELD key 100 WITHVALUES
 """
 SETS = """
 SADD key member+|SADD key member+|SADD key integer+|SREM key member+|SISMEMBER key member|SMISMEMBER key member+|SCARD key
 SMEMBERS key|SINTER key+|SUNION key+|SDIFF key+|SINTERSTORE key key+|SUNIONSTORE key key+|SDIFFSTORE key key+
-SINTERCARD 2 key key limit*|SMOVE key key member|SSCAN key 0 walk*|SRANDMEMBER key 100|SPOP key 100
+SINTERCARD 2 key key limit*|SMOVE key key member|SSCAN key 0 elementscan*|SRANDMEMBER key 100|SPOP key 100
 """
 LISTS = """
 LPUSH key value+|RPUSH key value+|RPUSH key member+|LPUSHX key member+|RPUSHX key member+|LPOP key|RPOP key|LPOP key count
 RPOP key count|LLEN key|LINDEX key index|LRANGE key index index|LRANGE key 0 -1|LSET key index value
-LINSERT key place member value|LREM key index member|LTRIM key index index|LPOS key member rank*|RPOPLPUSH key key
+LINSERT key position member value|LREM key index member|LTRIM key index index|LPOS key member rank*|RPOPLPUSH key key
 LMOVE key key side side|LMPOP 2 key key side|LMPOP 2 key key side COUNT count
 """
 SORTED_SETS = """
@@ -148,7 +148,7 @@ ZRANGEBYSCORE key bound bound zlimit*|ZREVRANGEBYSCORE key bound bound zlimit*|Z
 ZREMRANGEBYRANK key index index|ZREMRANGEBYSCORE key bound bound|ZPOPMIN key|ZPOPMAX key count|ZMPOP 2 key key MIN
 ZUNION 2 key key weights* WITHSCORES|ZINTER 2 key key weights*|ZDIFF 2 key key|ZUNIONSTORE key 2 key key weights*
 ZINTERSTORE key 2 key key weights*|ZDIFFSTORE key 2 key key|ZINTERCARD 2 key key limit*|ZRANGESTORE key key index index
-ZSCAN key 0 walk*|ZRANDMEMBER key 100 WITHSCORES
+ZSCAN key 0 elementscan*|ZRANDMEMBER key 100 WITHSCORES
 GEOADD key degree degree member|GEOADD key 13.361389 38.115556 member|GEODIST key member member length|GEOPOS key member+
 GEOHASH key member+|GEOSEARCH key FROMLONLAT degree degree BYRADIUS distance length geo*
 GEOSEARCH key FROMMEMBER member BYBOX distance distance length geo*|GEORADIUS key degree degree distance length geo*
@@ -169,35 +169,36 @@ XINFO STREAM key|XINFO GROUPS key|XINFO CONSUMERS key group|XINFO STREAM key FUL
 HYPERLOGLOGS = "PFADD key|PFADD key member+|PFADD key value+|PFCOUNT key|PFCOUNT key+|PFMERGE key key+"
 
 
-def templates(text):
-    """The forms that `text` lists."""
+def parse_templates(text):
+    """Splits `text` into command templates, which are separated by `|` or newlines."""
     return text.replace("\n", "|").strip("|").split("|")
 
 
-COMMANDS = templates(STRINGS)
-# What a round draws from: strings in every second, else keys of any type and one or two more families.
-FAMILIES = [templates(text) for text in (HASHES, SETS, LISTS, SORTED_SETS, SORTED_SETS, STREAMS, STREAMS, HYPERLOGLOGS)]
+COMMANDS = parse_templates(STRINGS)
+# Half of the rounds use the string commands. The others use one or two of these families, plus `KEYS_OF_ANY_TYPE`.
+FAMILIES = [parse_templates(text) for text in (HASHES, SETS, LISTS, SORTED_SETS, SORTED_SETS, STREAMS, STREAMS, HYPERLOGLOGS)]
 
 
-def draw_family(rng):
-    """The forms of the commands of one round."""
+def choose_templates(rng):
+    """Chooses the command templates for one round."""
     if rng.random() < 0.5:
         return COMMANDS
-    return [form for family in rng.sample(FAMILIES, rng.choice([1, 1, 2])) for form in family] + templates(KEYS_OF_ANY_TYPE)
+    return [template for family in rng.sample(FAMILIES, rng.choice([1, 1, 2])) for template in family] + parse_templates(KEYS_OF_ANY_TYPE)
 
 
-def command(rng, forms):
-    """A command of one of these forms as a list of arguments; one in five is damaged."""
-    words = list(expand(rng, rng.choice(forms)))
+def random_command(rng, templates):
+    """Returns a random command, as a list of arguments, from one of `templates`. One in five is mutated."""
+    args = list(expand(rng, rng.choice(templates)))
     if rng.random() < 0.2:
-        damage(rng, words)
+        mutate(rng, args)
     if rng.random() < 0.1:
-        words[0] = words[0].swapcase()
-    return command(rng, forms) if is_huge(words) or is_brief(words) or is_drawn(words) or is_undefined(words) else words
+        args[0] = args[0].swapcase()
+    is_excluded = is_huge(args) or has_short_ttl(args) or is_nondeterministic(args) or hits_redis_quirk(args)
+    return random_command(rng, templates) if is_excluded else args
 
 
 def expand(rng, template):
-    """The arguments of one drawn form."""
+    """Yields random arguments that match `template`."""
     for word in template.split():
         if word.endswith("*"):
             for _ in range(rng.choice([0, 1, 1, 2, 3])):
@@ -211,53 +212,56 @@ def expand(rng, template):
             yield rng.choice(POOLS[word]) if word in POOLS else word.encode()
 
 
-def damage(rng, words):
-    """Leaves out, repeats, replaces or exchanges an argument."""
-    at = rng.randrange(1, len(words) + 1)
-    other = rng.randrange(1, len(words) + 1)
+def mutate(rng, args):
+    """Inserts, deletes, replaces or swaps an argument."""
+    index = rng.randrange(1, len(args) + 1)
+    other = rng.randrange(1, len(args) + 1)
     kind = rng.randrange(4)
-    if at == len(words) or kind == 0:
-        words.insert(at, rng.choice(POOLS[rng.choice(list(POOLS))]))
+    if index == len(args) or kind == 0:
+        args.insert(index, rng.choice(POOLS[rng.choice(list(POOLS))]))
     elif kind == 1:
-        del words[at]
+        del args[index]
     elif kind == 2:
-        words[at] = rng.choice(POOLS[rng.choice(list(POOLS))])
-    elif other < len(words):
-        words[at], words[other] = words[other], words[at]
+        args[index] = rng.choice(POOLS[rng.choice(list(POOLS))])
+    elif other < len(args):
+        args[index], args[other] = args[other], args[index]
 
 
-def is_huge(words):
-    """Whether a write would make a string of many megabytes, which only costs time."""
-    if words[0].upper() not in (b"SETBIT", b"SETRANGE") or len(words) < 3 or not words[2].isdigit():
+def is_huge(args):
+    """Whether the command would create a string of many megabytes, which would only slow the test down."""
+    if args[0].upper() not in (b"SETBIT", b"SETRANGE") or len(args) < 3 or not args[2].isdigit():
         return False
-    return 1_000_000 < int(words[2]) < 4_294_967_296
+    return 1_000_000 < int(args[2]) < 4_294_967_296
 
 
-def is_drawn(words):
-    """Whether the answer is left to chance."""
-    if words[0].upper() == b"XADD" and b"*" in words:
+def is_nondeterministic(args):
+    """Whether the reply is random or depends on the clock."""
+    if args[0].upper() == b"XADD" and b"*" in args:
         return True
-    if words[0].upper() in (b"SPOP", b"SRANDMEMBER", b"HRANDFIELD", b"ZRANDMEMBER"):
-        return len(words) < 3 or words[2] != b"100"
+    if args[0].upper() in (b"SPOP", b"SRANDMEMBER", b"HRANDFIELD", b"ZRANDMEMBER"):
+        return len(args) < 3 or args[2] != b"100"
     return False
 
 
-def is_undefined(words):
-    """Whether Redis may go wrong in what it writes: see `allowed.py` on errno; and BITFIELD takes the least integer for too large a one."""
-    name, options = words[0].upper(), [word.upper() for word in words]
+def hits_redis_quirk(args):
+    """Whether the reference Redis may store a different result, because of a bug or an old version.
+
+    SORT is affected by the errno bug described in `allowed.py`, and BITFIELD treats the smallest integer as an overflow.
+    """
+    name, options = args[0].upper(), [arg.upper() for arg in args]
     if name == b"XSETID":
-        # Since 7.2 the last ID must not be before one that was deleted.
-        return words[2:3] != [b"90-1"]
+        # Since Redis 7.2, the last ID must not be lower than a deleted ID.
+        return args[2:3] != [b"90-1"]
     if name == b"XREADGROUP":
-        # It takes the greatest ID for `>`.
-        return IDS[-1] in words
+        # Redis treats the maximum ID as `>`.
+        return IDS[-1] in args
     is_sorting_numbers = name == b"SORT" and b"STORE" in options and b"ALPHA" not in options
-    return is_sorting_numbers or (name == b"BITFIELD" and b"-9223372036854775808" in words)
+    return is_sorting_numbers or (name == b"BITFIELD" and b"-9223372036854775808" in args)
 
 
-def is_brief(words):
-    """Whether a key may get a time to live that ends while the test runs."""
-    starts = [at + 1 for at, word in enumerate(words) if word.upper() in (b"EX", b"PX")]
-    if words[0].upper() in (b"SETEX", b"PSETEX", b"EXPIRE", b"PEXPIRE"):
+def has_short_ttl(args):
+    """Whether the command may set a TTL that expires during the test."""
+    starts = [index + 1 for index, arg in enumerate(args) if arg.upper() in (b"EX", b"PX")]
+    if args[0].upper() in (b"SETEX", b"PSETEX", b"EXPIRE", b"PEXPIRE"):
         starts.append(2)
-    return any(word.isdigit() and 0 < int(word) < 100_000 for at in starts for word in words[at : at + 1])
+    return any(arg.isdigit() and 0 < int(arg) < 100_000 for index in starts for arg in args[index : index + 1])

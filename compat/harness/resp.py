@@ -1,6 +1,6 @@
-"""A RESP2 client of a page, so that the harness can ask a server something without a client library.
+"""Minimal RESP clients, with which the harness queries a server without a client library.
 
-It is no runner: nothing here counts as a client that works. Errors come back as `RespError` values.
+These are test tools, not clients under test.
 """
 
 import socket
@@ -8,19 +8,19 @@ import time
 
 
 class RespError(Exception):
-    """An error reply (`-CODE text`) of the server."""
+    """An error reply (`-CODE text`) from the server."""
 
     @property
     def code(self):
-        """The first word, which clients act on: `ERR`, `UNAVAILABLE`, …"""
+        """The error code, which is the first word of the reply: `ERR`, `UNAVAILABLE`, …"""
         return str(self).split(" ", 1)[0]
 
 
 class Resp:
-    """One connection to one server; `call` sends a command and returns its reply."""
+    """A RESP2 connection to one server. `call` sends a command and returns the decoded reply."""
 
     def __init__(self, address, timeout_s=5.0):
-        host, port = split(address)
+        host, port = split_address(address)
         self.socket = socket.create_connection((host, port), timeout=timeout_s)
         self.reader = self.socket.makefile("rb")
 
@@ -36,7 +36,7 @@ class Resp:
         self.socket.close()
 
     def call(self, *arguments):
-        """The reply to a command; raises `RespError` for an error reply, `OSError` for a lost connection."""
+        """Sends a command and returns its reply. Raises `RespError` for an error reply, and `OSError` for a lost connection."""
         self.socket.sendall(encode(arguments))
         reply = self._read()
         if isinstance(reply, RespError):
@@ -65,24 +65,24 @@ class Resp:
             return None
         data = self.reader.read(length + 2)
         if len(data) != length + 2:
-            raise ConnectionError("the server closed the connection in mid-reply")
+            raise ConnectionError("the server closed the connection in the middle of a reply")
         return data[:-2]
 
 
-class Wire:
-    """One connection that answers the bytes of replies as they came, of either protocol."""
+class RawResp:
+    """A connection that returns RESP2 or RESP3 replies as raw bytes, without decoding them."""
 
     def __init__(self, address, timeout_s=30.0):
-        self.socket = socket.create_connection(split(address), timeout=timeout_s)
+        self.socket = socket.create_connection(split_address(address), timeout=timeout_s)
         self.reader = self.socket.makefile("rb")
 
-    def ask(self, commands):
-        """Sends all commands at once and answers one reply for each."""
+    def pipeline(self, commands):
+        """Sends all commands in one write, and returns one reply for each."""
         self.socket.sendall(b"".join(encode(command) for command in commands))
-        return [self.reply() for _ in commands]
+        return [self.read_reply() for _ in commands]
 
-    def reply(self):
-        """The bytes of the next reply."""
+    def read_reply(self):
+        """Reads the next reply and returns its bytes."""
         line = self.reader.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the server closed the connection")
@@ -91,18 +91,18 @@ class Wire:
             return line + self.reader.read(int(count) + 2)
         if kind in b"*~>%|" and count != b"-1":
             items = int(count) * (2 if kind in b"%|" else 1)
-            return line + b"".join(self.reply() for _ in range(items))
+            return line + b"".join(self.read_reply() for _ in range(items))
         return line
 
 
-def split(address):
-    """`host:port` as `(host, port)`."""
+def split_address(address):
+    """Splits `host:port` into `(host, port)`."""
     host, _, port = address.rpartition(":")
     return host, int(port)
 
 
 def encode(arguments):
-    """A command as a RESP array of bulk strings."""
+    """Encodes a command as a RESP array of bulk strings."""
     parts = [b"*%d\r\n" % len(arguments)]
     for argument in arguments:
         data = argument if isinstance(argument, bytes) else str(argument).encode()
@@ -111,7 +111,7 @@ def encode(arguments):
 
 
 def cluster_info(address, timeout_s=1.0):
-    """`CLUSTER INFO` of a server as a dict, or an empty one while it does not answer."""
+    """Returns a server's `CLUSTER INFO` as a dict, which is empty if the server does not respond."""
     try:
         with Resp(address, timeout_s) as connection:
             text = connection.call("CLUSTER", "INFO").decode()
@@ -120,10 +120,10 @@ def cluster_info(address, timeout_s=1.0):
     return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
 
 
-def wait_until(claim, holds, deadline_s, every_s=0.05):
-    """Asks `holds()` until it is true; raises `TimeoutError` naming `claim` after `deadline_s` seconds."""
-    end = time.monotonic() + deadline_s
-    while not holds():
-        if time.monotonic() > end:
-            raise TimeoutError(f"not within {deadline_s:g} s: {claim}")
-        time.sleep(every_s)
+def wait_until(description, condition, timeout_s, interval_s=0.05):
+    """Polls `condition()` until it is true. After `timeout_s` seconds, raises a `TimeoutError` that includes `description`."""
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"timed out after {timeout_s:g} s waiting until {description}")
+        time.sleep(interval_s)

@@ -1,8 +1,8 @@
-"""The frame of a Python runner: its arguments, its cases one by one, its JSON lines.
+"""Common code of the Python runners: parses the arguments, runs the test cases and prints the results.
 
-A runner prints one line per case: `{"client", "case", "ok", "detail", "ms"}`. A case is a function (or a
-coroutine function) of the `Job`; it fails by raising. Each case has its own deadline and opens its own
-connections, so that one failure does not spill into the next case.
+A runner prints one JSON line per case: `{"client", "case", "ok", "detail", "ms"}`. A case is a function or coroutine function that
+takes the `Job`, and fails by raising an exception. Each case has its own timeout and opens its own connections, so that a failure does
+not affect the next case.
 """
 
 import argparse
@@ -16,12 +16,16 @@ import traceback
 from dataclasses import dataclass
 
 CASE_SECONDS = 100
-DETAIL_MAX = 500
+DETAIL_CHARS_MAX = 500
 
 
 @dataclass(frozen=True)
 class Job:
-    """What the orchestrator asks of one runner."""
+    """The work that `run.py` gives to one runner.
+
+    `entry` is the node to connect to, and `cluster_entry` is the same for a client in cluster mode. `many` is the number of keys or
+    commands in bulk cases. `flush` allows a case to flush databases.
+    """
 
     client: str
     entry: str
@@ -33,42 +37,44 @@ class Job:
     flush: bool
 
     def key(self, case, name=""):
-        """A key of this run and case; one case's keys share a hash tag, so that cluster drivers take them."""
+        """A key that is unique to this run and case. The keys of a case share a hash tag, as cluster clients require in multi-key
+        commands.
+        """
         return f"{{{self.prefix}:{case}}}:{name}"
 
-    def spread(self, case, name=""):
-        """Like `key`, but without a tag: such keys lie in different slots."""
+    def untagged_key(self, case, name=""):
+        """Like `key`, but without a hash tag, so that the keys are spread over many slots."""
         return f"{self.prefix}:{case}:{name}"
 
 
 def parse_arguments():
-    """The job described by the command line; the same flags for the runners of every language."""
+    """Parses the command line into a `Job`. The runners in all languages take the same flags."""
     parser = argparse.ArgumentParser()
     for flag in ("--client", "--entry", "--nodes", "--cluster-entry", "--cases", "--prefix"):
         parser.add_argument(flag, required=True)
     parser.add_argument("--many", type=int, default=10_000)
     parser.add_argument("--flush", action="store_true")
-    given = vars(parser.parse_args())
-    given["nodes"] = given["nodes"].split(",")
-    given["cases"] = given["cases"].split(",")
-    return Job(**given)
+    arguments = vars(parser.parse_args())
+    arguments["nodes"] = arguments["nodes"].split(",")
+    arguments["cases"] = arguments["cases"].split(",")
+    return Job(**arguments)
 
 
 def run(cases):
-    """Runs the cases of the job that `cases` (name -> function) knows and reports each."""
+    """Runs and reports each case that the command line selects. `cases` maps case names to functions."""
     job = parse_arguments()
     for name in job.cases:
         started = time.monotonic()
         try:
             run_case(cases[name], job)
             detail, passed = "", True
-        except BaseException as error:  # a runner reports whatever ended a case, KeyboardInterrupt too
-            detail, passed = describe(error), False
+        except BaseException as error:  # report every exception, including KeyboardInterrupt
+            detail, passed = format_error(error), False
         report(job.client, name, passed, detail, started)
 
 
 def run_case(case, job):
-    """One case under its deadline."""
+    """Runs one case with a timeout of `CASE_SECONDS`."""
     if inspect.iscoroutinefunction(case):
         asyncio.run(asyncio.wait_for(case(job), CASE_SECONDS))
         return
@@ -80,10 +86,10 @@ def run_case(case, job):
 def deadline(seconds):
     """Raises `TimeoutError` in blocking code after `seconds`."""
 
-    def expired(*_):
+    def on_alarm(*_):
         raise TimeoutError(f"the case took more than {seconds} s")
 
-    previous = signal.signal(signal.SIGALRM, expired)
+    previous = signal.signal(signal.SIGALRM, on_alarm)
     signal.alarm(seconds)
     try:
         yield
@@ -92,40 +98,40 @@ def deadline(seconds):
         signal.signal(signal.SIGALRM, previous)
 
 
-def describe(error):
-    """An exception in one line, with the place in the runner that raised it."""
-    place = ""
+def format_error(error):
+    """Formats an exception as one line, with the location in the runner that raised it."""
+    location = ""
     for frame in traceback.extract_tb(error.__traceback__):
         if "/compat/clients/" in frame.filename:
-            place = f" at {frame.filename.rsplit('/', 1)[1]}:{frame.lineno} `{frame.line}`"
-    return f"{type(error).__name__}: {error}{place}"[:DETAIL_MAX]
+            location = f" at {frame.filename.rsplit('/', 1)[1]}:{frame.lineno} `{frame.line}`"
+    return f"{type(error).__name__}: {error}{location}"[:DETAIL_CHARS_MAX]
 
 
 def report(client, case, ok, detail, started):
-    """Prints the JSON line of a case that began at `started` (monotonic seconds)."""
+    """Prints the JSON result line of a case. `started` is its start time, from `time.monotonic`."""
     ms = round((time.monotonic() - started) * 1000)
     print(json.dumps({"client": client, "case": case, "ok": ok, "detail": detail, "ms": ms}), flush=True)
 
 
-def equal(actual, expected, what=""):
-    """Fails unless the two are equal; the message shows both, shortened."""
+def equal(actual, expected, label=""):
+    """Asserts that `actual == expected`. The failure message shows both values, truncated."""
     if actual != expected:
-        raise AssertionError(f"{what or 'reply'}: expected {short(expected)}, got {short(actual)}")
+        raise AssertionError(f"{label or 'reply'}: expected {truncated_repr(expected)}, got {truncated_repr(actual)}")
 
 
-def between(actual, low, high, what=""):
-    """Fails unless `low <= actual <= high`."""
+def between(actual, low, high, label=""):
+    """Asserts that `low <= actual <= high`."""
     if not low <= actual <= high:
-        raise AssertionError(f"{what or 'reply'}: expected {low}..{high}, got {short(actual)}")
+        raise AssertionError(f"{label or 'reply'}: expected {low}..{high}, got {truncated_repr(actual)}")
 
 
-def short(value):
-    """A value as text of bounded length."""
+def truncated_repr(value):
+    """The `repr` of a value, truncated if it is long."""
     text = repr(value if not isinstance(value, (bytes, str)) else value[:120])
     return text if len(text) <= 160 else f"{text[:160]}… ({len(value) if hasattr(value, '__len__') else '?'})"
 
 
-def pattern(size):
-    """`size` bytes that repeat with a long odd period, so that a misplaced chunk is seen."""
+def patterned_bytes(size):
+    """Returns `size` bytes that repeat with a long, odd period, so that a misplaced chunk is detected."""
     period = bytes((i * 7 + (i >> 8) * 13 + (i >> 16)) & 0xFF for i in range(65_537))
     return (period * (size // len(period) + 1))[:size]

@@ -1,6 +1,6 @@
-"""The servers a run talks to: three `gyre server` processes, or real Redis as the reference.
+"""Starts and stops the servers under test: a cluster of `gyre server` processes, or real Redis as the reference.
 
-Every process started here is a child of its own session, is remembered, and is ended by its own pid.
+Each process runs in its own session, and is stopped by its PID, never by name.
 """
 
 import os
@@ -17,24 +17,24 @@ STOP_SECONDS = 15.0
 
 
 def free_ports(count):
-    """`count` different ports that were free on loopback a moment ago."""
+    """Returns `count` distinct loopback ports that are currently free."""
     sockets = [socket.socket() for _ in range(count)]
     try:
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+        for probe in sockets:
+            probe.bind(("127.0.0.1", 0))
+        return [probe.getsockname()[1] for probe in sockets]
     finally:
-        for each in sockets:
-            each.close()
+        for probe in sockets:
+            probe.close()
 
 
-def free_base(count):
-    """A port that was free on loopback a moment ago, with the `count` from it on and those 10,000 above them."""
+def free_base_port(count):
+    """Returns the first of `count` consecutive free loopback ports. The peer ports, 10,000 higher, are free too."""
     for base in range(12_000 + os.getpid() % 100 * 40, 20_000, 40):
         ports = [port + offset for port in range(base, base + count) for offset in (0, 10_000)]
         if all(map(_is_free, ports)):
             return base
-    raise RuntimeError("no ports are free")
+    raise RuntimeError("no free port range was found")
 
 
 def _is_free(port):
@@ -47,27 +47,27 @@ def _is_free(port):
 
 
 class Process:
-    """One server process with its log file."""
+    """A child process and its log file."""
 
-    def __init__(self, command, log_path, more_environment=None):
+    def __init__(self, command, log_path, extra_environment=None):
         self.log_path = log_path
-        # Settings of the shell that started the run (GYRE_PORT, …) are not meant for these servers.
+        # Do not pass on Gyre settings (GYRE_PORT, …) from the caller's environment.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GYRE_")}
         with open(log_path, "ab") as log:
             self.child = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-                env={**environment, **(more_environment or {})},
+                env={**environment, **(extra_environment or {})},
             )  # fmt: skip
 
     def running(self):
-        """Whether the process has not ended."""
+        """Whether the process is still running."""
         return self.child.poll() is None
 
-    def end(self, how=signal.SIGTERM):
-        """Sends `how`, then SIGKILL if the process is still there after `STOP_SECONDS`."""
+    def stop(self, stop_signal=signal.SIGTERM):
+        """Sends `stop_signal`, and then SIGKILL if the process has not exited after `STOP_SECONDS`."""
         if not self.running():
             return
-        self.child.send_signal(how)
+        self.child.send_signal(stop_signal)
         try:
             self.child.wait(STOP_SECONDS)
         except subprocess.TimeoutExpired:
@@ -81,7 +81,7 @@ class Process:
 
 
 class Servers:
-    """Servers that a test starts, kills and starts again, in `ports`, `processes` and a `directory` of their own."""
+    """Base class for servers that a test starts, kills and restarts. Subclasses set `ports`, `processes` and `directory`."""
 
     @property
     def addresses(self):
@@ -102,73 +102,77 @@ class Servers:
         self.stop()
 
     def kill(self, index):
-        """Ends node `index` as a crash would: SIGKILL."""
-        self.processes[index].end(signal.SIGKILL)
+        """Kills node `index` with SIGKILL, to simulate a crash."""
+        self.processes[index].stop(signal.SIGKILL)
 
     def stop(self):
-        """Ends every node and removes the directory."""
+        """Stops all nodes and removes the directory."""
         for process in self.processes:
             if process:
-                process.end()
+                process.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class GyreCluster(Servers):
-    """Three Gyre nodes on loopback in a temporary directory, formed from the same seeds."""
+    """A Gyre cluster (three nodes by default) on loopback, in a temporary directory. All nodes are seeds."""
 
-    def __init__(self, binary, nodes=3, extra=()):
+    def __init__(self, binary, nodes=3, extra_flags=()):
         self.binary = os.path.abspath(binary)
-        self.extra = list(extra)
+        self.extra_flags = list(extra_flags)
         self.directory = tempfile.mkdtemp(prefix="gyre-compat-")
         ports = free_ports(2 * nodes)
         self.ports, self.peer_ports = ports[:nodes], ports[nodes:]
         self.processes = [None] * nodes
 
     def start(self, index):
-        """Starts node `index` (again) on its own directory and ports."""
+        """Starts or restarts node `index`, with its own directory and ports."""
         seeds = ",".join(f"127.0.0.1:{port}" for port in self.peer_ports)
-        home = os.path.join(self.directory, f"node{index}")
-        os.makedirs(home, exist_ok=True)
-        command = [self.binary, "server", "--dir", home, "--bind", "127.0.0.1"]
+        data_dir = os.path.join(self.directory, f"node{index}")
+        os.makedirs(data_dir, exist_ok=True)
+        command = [self.binary, "server", "--dir", data_dir, "--bind", "127.0.0.1"]
         command += ["--port", str(self.ports[index]), "--peer-port", str(self.peer_ports[index])]
-        # The clients, and whatever else runs, share the machine: a node that hesitates is no frozen one.
-        command += ["--seeds", seeds, "--stall-timeout-ms", "10000", *self.extra]
-        # What goes from one worker to another is to be tried on a small machine, too.
-        command += [] if "--workers" in self.extra else ["--workers", "2"]
+        # The nodes share the machine with clients and other jobs. A long stall timeout keeps a slow node from being treated as
+        # unresponsive.
+        command += ["--seeds", seeds, "--stall-timeout-ms", "10000", *self.extra_flags]
+        # Use two workers by default, so that communication between workers is also tested on a small machine.
+        command += [] if "--workers" in self.extra_flags else ["--workers", "2"]
         self.processes[index] = Process(command, os.path.join(self.directory, f"node{index}.log"))
 
-    def add(self):
-        """Starts one more node, which joins by itself; answers its index."""
+    def add_node(self):
+        """Starts one more node, which joins the cluster automatically. Returns its index."""
         port, peer_port = free_ports(2)
         self.ports.append(port)
         self.peer_ports.append(peer_port)
         self.processes.append(None)
         self.start(len(self.processes) - 1)
-        wait_until("the new node answers", lambda: answers(self.addresses[-1]), READY_SECONDS)
+        wait_until("the new node responds", lambda: responds_to_ping(self.addresses[-1]), READY_SECONDS)
         return len(self.processes) - 1
 
-    def ring(self, index):
-        """The step of the ring's change and how many nodes own it, as node `index` knows it: `("none", n)` once all is done."""
+    def ring_state(self, index):
+        """Returns the step of the ring transition and the number of active nodes, as seen by node `index`.
+
+        The step is "pending" if a transition is about to start, and "none" if the ring is stable.
+        """
         with Resp(self.addresses[index], READY_SECONDS) as node:
             status = node.call("GYRE", "TOPOLOGY")
         status = dict(zip(status[::2], status[1::2]))
         states = [dict(zip(node[::2], node[1::2]))[b"state"] for node in status[b"nodes"]]
         step = status[b"step"].decode()
-        is_soon = step == "none" and status[b"changing"]
-        return "soon" if is_soon else step, states.count(b"active")
+        is_pending = step == "none" and status[b"changing"]
+        return "pending" if is_pending else step, states.count(b"active")
 
     def wait_ready(self):
-        """Waits until every node says that the cluster is formed; raises with the logs if it is not."""
+        """Waits until every node reports a complete, healthy cluster. On failure, the exception includes the nodes' logs."""
         try:
-            wait_until("every node reports cluster_state:ok and all nodes", self._ready, READY_SECONDS)
+            wait_until("every node reports cluster_state:ok and knows all nodes", self._ready, READY_SECONDS)
         except (TimeoutError, RuntimeError) as error:
             raise RuntimeError(f"{error}\n{self.logs()}") from error
 
     def _ready(self):
         for index, process in enumerate(self.processes):
             if not process.running():
-                raise RuntimeError(f"node {index} ended with status {process.child.returncode}")
-        return all(is_formed(address, len(self.ports)) for address in self.addresses)
+                raise RuntimeError(f"node {index} exited with status {process.child.returncode}")
+        return all(is_cluster_ready(address, len(self.ports)) for address in self.addresses)
 
     def logs(self):
         """The last log lines of every node."""
@@ -177,18 +181,17 @@ class GyreCluster(Servers):
 
 
 class RedisReference:
-    """Real Redis: one standalone server for plain clients and, unless told otherwise, a cluster of three for the
-    cluster drivers."""
+    """Real Redis: one server for standalone clients, and a Redis Cluster of `cluster_nodes` servers for cluster clients."""
 
     def __init__(self, binary="redis-server", cluster_nodes=3):
         self.binary = binary
         self.directory = tempfile.mkdtemp(prefix="redis-reference-")
         self.processes = []
-        self.plain, *self.cluster = [f"127.0.0.1:{port}" for port in self._ports(1 + cluster_nodes)]
+        self.standalone, *self.cluster = [f"127.0.0.1:{port}" for port in self._ports(1 + cluster_nodes)]
 
     @staticmethod
     def _ports(count):
-        """`count` ports whose cluster bus ports (+ 10,000) are valid too."""
+        """Returns `count` free ports that are low enough for their cluster bus ports (+ 10,000) to be valid."""
         for _ in range(100):
             ports = free_ports(count)
             if max(ports) <= 55_535:
@@ -197,10 +200,10 @@ class RedisReference:
 
     def __enter__(self):
         try:
-            for index, address in enumerate([self.plain, *self.cluster]):
+            for index, address in enumerate([self.standalone, *self.cluster]):
                 self._start(index, address)
-            for address in [self.plain, *self.cluster]:
-                wait_until(f"Redis answers on {address}", lambda a=address: answers(a), READY_SECONDS)
+            for address in [self.standalone, *self.cluster]:
+                wait_until(f"Redis responds on {address}", lambda a=address: responds_to_ping(a), READY_SECONDS)
             if self.cluster:
                 self._create_cluster()
         except BaseException:
@@ -212,9 +215,9 @@ class RedisReference:
         self.stop()
 
     def _start(self, index, address):
-        home = os.path.join(self.directory, str(index))
-        os.makedirs(home)
-        command = [self.binary, "--port", address.split(":")[1], "--bind", "127.0.0.1", "--dir", home]
+        data_dir = os.path.join(self.directory, str(index))
+        os.makedirs(data_dir)
+        command = [self.binary, "--port", address.split(":")[1], "--bind", "127.0.0.1", "--dir", data_dir]
         command += ["--save", "", "--appendonly", "no"]
         if index > 0:
             command += ["--cluster-enabled", "yes"]
@@ -224,37 +227,37 @@ class RedisReference:
         command = ["redis-cli", "--cluster", "create", *self.cluster, "--cluster-yes"]
         subprocess.run(command, check=True, timeout=READY_SECONDS, stdout=subprocess.DEVNULL)
         for address in self.cluster:
-            wait_until(f"{address} is in the cluster", lambda a=address: is_formed(a, 3), READY_SECONDS)
+            wait_until(f"{address} is in the cluster", lambda a=address: is_cluster_ready(a, 3), READY_SECONDS)
 
     def stop(self):
-        """Ends every server and removes the directory."""
+        """Stops all servers and removes the directory."""
         for process in self.processes:
-            process.end()
+            process.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
-class KeptRedis(Servers):
-    """One real Redis that still has what it acknowledged after a SIGKILL; used like a `GyreCluster`."""
+class DurableRedis(Servers):
+    """One real Redis that syncs every write to disk, so that it loses nothing on SIGKILL. It is used like a `GyreCluster`."""
 
     def __init__(self, binary="redis-server"):
         self.binary = binary
-        self.directory = tempfile.mkdtemp(prefix="redis-kept-")
+        self.directory = tempfile.mkdtemp(prefix="redis-durable-")
         self.ports = free_ports(1)
         self.processes = [None]
 
     def start(self, index):
-        """Starts the server (again) on its own directory and port."""
+        """Starts or restarts the server, with the same directory and port."""
         command = [self.binary, "--port", str(self.ports[index]), "--bind", "127.0.0.1", "--dir", self.directory]
         command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always"]
         self.processes[index] = Process(command, os.path.join(self.directory, "log"))
 
     def wait_ready(self):
-        """Waits until the server answers."""
-        wait_until("Redis answers", lambda: answers(self.addresses[0]), READY_SECONDS)
+        """Waits until the server responds."""
+        wait_until("Redis responds", lambda: responds_to_ping(self.addresses[0]), READY_SECONDS)
 
 
-def answers(address):
-    """Whether the server at `address` answers PING."""
+def responds_to_ping(address):
+    """Whether the server at `address` replies to PING."""
     try:
         with Resp(address, 1.0) as connection:
             return connection.call("PING") == "PONG"
@@ -262,7 +265,7 @@ def answers(address):
         return False
 
 
-def is_formed(address, nodes):
-    """Whether the server at `address` sees a working cluster of `nodes` nodes."""
+def is_cluster_ready(address, nodes):
+    """Whether the server at `address` reports a healthy cluster of `nodes` nodes."""
     info = cluster_info(address)
     return info.get("cluster_state") == "ok" and info.get("cluster_known_nodes") == str(nodes)

@@ -1,13 +1,13 @@
-"""The results as text: one table of the shared cases, one for each client with cases of its own."""
+"""Formats the results as text: one table for the shared cases, and one for each client that has its own cases."""
 
 from harness import matrix
 
-PASSED, FAILED, NONE = "✓", "✗", "–"
+PASSED, FAILED, NOT_RUN = "✓", "✗", "–"
 
 
 def render(clients, results):
-    """The tables; a cell is ✓ only if the case passed with every entry."""
-    shared = [case for case in matrix.COMMON + matrix.PLAIN_ONLY if any(r["case"] == case for r in results)]
+    """Returns all tables. A cell is ✓ only if the case passed through every entry node."""
+    shared = [case for case in matrix.COMMON + matrix.STANDALONE_ONLY if any(r["case"] == case for r in results)]
     parts = []
     if shared:
         rows = [client for client in clients if set(client.cases) & set(shared)]
@@ -31,18 +31,18 @@ def _grid(clients, cases, results):
 def _cell(client, case, results):
     found = [r["ok"] for r in results if r["client"] == client and r["case"] == case]
     if not found:
-        return NONE
+        return NOT_RUN
     return PASSED if all(found) else FAILED
 
 
 def failures(results):
-    """Each failure with its entry and reason; equal reasons of one case are told once."""
-    told = {}
+    """Lists each failure with its entry nodes and reason. Failures of one case with the same reason are merged."""
+    entries_by_failure = {}
     for result in results:
         if not result["ok"]:
-            reason = (result["client"], result["case"], result["detail"].strip())
-            told.setdefault(reason, []).append(result["entry"])
+            failure = (result["client"], result["case"], result["detail"].strip())
+            entries_by_failure.setdefault(failure, []).append(result["entry"])
     return "".join(
         f"{FAILED} {client} {case} [{' '.join(entries)}]\n    {detail}\n"
-        for (client, case, detail), entries in told.items()
+        for (client, case, detail), entries in entries_by_failure.items()
     )

@@ -1,4 +1,4 @@
-"""A program on a pseudo-terminal of 50 × 200, typed at and read like a person would."""
+"""Runs an interactive program on a pseudo-terminal of 50 × 200 characters, sends it keystrokes and reads its output."""
 
 import contextlib
 import fcntl
@@ -16,11 +16,11 @@ ESCAPE = re.compile(rb"\x1b\[[0-9;?]*[A-Za-z]")
 
 
 class Terminal:
-    """The program runs while the `with` block does; its output is read without colours and cursor moves."""
+    """A context manager that runs the program. Colors and cursor movements are stripped from its output."""
 
     def __init__(self, command):
         self.command = command
-        self.seen = b""
+        self.output = b""
 
     def __enter__(self):
         self.master, slave = pty.openpty()
@@ -40,46 +40,46 @@ class Terminal:
         os.close(self.master)
 
     def type(self, text):
-        """Types `text`, character for character as a terminal sends it."""
+        """Sends `text` one character at a time, as a terminal does."""
         for character in text:
             os.write(self.master, character.encode())
 
-    def until(self, text):
-        """Reads until `text` appears and returns everything up to and with it; fails after ten seconds."""
-        end = time.monotonic() + WAIT_SECONDS
+    def read_until(self, text):
+        """Reads until `text` appears, and returns the output up to and including it. Fails after `WAIT_SECONDS`."""
+        deadline = time.monotonic() + WAIT_SECONDS
         wanted = text.encode()
-        while wanted not in self.seen:
-            self._read_more(end, text)
-        position = self.seen.index(wanted) + len(wanted)
-        found, self.seen = self.seen[:position], self.seen[position:]
+        while wanted not in self.output:
+            self._read_more(deadline, text)
+        position = self.output.index(wanted) + len(wanted)
+        found, self.output = self.output[:position], self.output[position:]
         return found.decode(errors="replace")
 
-    def ask(self, line, answer, prompt="> "):
-        """Types a line at the prompt, waits for `answer` and the next prompt; returns what stood between.
+    def enter(self, line, reply, prompt="> "):
+        """Enters a line, and waits for `reply` and the next prompt. Returns the output after `reply`.
 
-        The answer must not be part of the line, which is echoed. Nothing may be typed before the prompt is
-        there: redis-cli drops what arrived earlier.
+        `reply` must not occur in the line, because the line is echoed. Call this only after the prompt has appeared: redis-cli
+        discards earlier input.
         """
         self.type(line)
         self.type("\r")
-        self.until(answer)
-        return self.until(prompt)
+        self.read_until(reply)
+        return self.read_until(prompt)
 
     def lines(self, count):
-        """The next `count` lines."""
-        return [self.until("\n") for _ in range(count)]
+        """Reads the next `count` lines."""
+        return [self.read_until("\n") for _ in range(count)]
 
     def wait(self):
-        """The exit status of the program."""
+        """Waits for the program to exit, and returns its exit status."""
         return self.child.wait(WAIT_SECONDS)
 
-    def _read_more(self, end, text):
-        left = end - time.monotonic()
-        if left <= 0 or not select.select([self.master], [], [], left)[0]:
-            raise AssertionError(f"the terminal never showed {text!r} but {self.seen[-300:]!r}")
+    def _read_more(self, deadline, text):
+        remaining_s = deadline - time.monotonic()
+        if remaining_s <= 0 or not select.select([self.master], [], [], remaining_s)[0]:
+            raise AssertionError(f"the terminal did not show {text!r}; its last output was {self.output[-300:]!r}")
         data = b""
-        with contextlib.suppress(OSError):  # EIO: the program has gone
+        with contextlib.suppress(OSError):  # EIO: the program has exited
             data = os.read(self.master, 65536)
         if not data:
-            raise AssertionError(f"the program ended before it showed {text!r}: {self.seen[-300:]!r}")
-        self.seen = ESCAPE.sub(b"", self.seen + data)
+            raise AssertionError(f"the program exited before it showed {text!r}: {self.output[-300:]!r}")
+        self.output = ESCAPE.sub(b"", self.output + data)

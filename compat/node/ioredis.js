@@ -1,5 +1,5 @@
 'use strict';
-// ioredis: plain, and its Cluster driver.
+// Adapters for ioredis: the standalone client and the cluster driver. workload.js describes their interface.
 
 const { Redis, Cluster } = require('ioredis');
 const { run } = require('./runner.js');
@@ -14,19 +14,19 @@ async function open(job, address, db) {
     : new Redis({ host, port: Number(port), db, lazyConnect: true, connectionName: 'compat' });
   client.on('error', () => {}); // a lost connection is reported here too; the client reconnects by itself
   await client.connect();
-  return isCluster(job) ? clusterFace(client, job) : plainFace(client);
+  return isCluster(job) ? clusterAdapter(client, job) : standaloneAdapter(client);
 }
 
-function plainFace(redis) {
-  return face(redis, {
-    own: (words) => redis.call(...words),
+function standaloneAdapter(redis) {
+  return adapter(redis, {
+    callEntry: (args) => redis.call(...args),
     scan: (match) => scanNode(redis, match),
-    pipeline: async (commands) => unpair(await redis.pipeline(lowered(commands)).exec()),
-    async listen(channel, pattern, heard) {
+    pipeline: async (commands) => repliesOrErrors(await redis.pipeline(withLowercaseNames(commands)).exec()),
+    async listen(channel, pattern, onMessage) {
       const listener = redis.duplicate();
       listener.on('error', () => {});
-      listener.on('message', (_channel, text) => heard(text));
-      listener.on('pmessage', (_pattern, _channel, text) => heard(text));
+      listener.on('message', (_channel, text) => onMessage(text));
+      listener.on('pmessage', (_pattern, _channel, text) => onMessage(text));
       await listener.connect();
       await listener.subscribe(channel);
       await listener.psubscribe(pattern);
@@ -35,67 +35,67 @@ function plainFace(redis) {
   });
 }
 
-function clusterFace(cluster, job) {
+function clusterAdapter(cluster, job) {
   const node = () => cluster.nodes('master').find((each) => `${each.options.host}:${each.options.port}` === job.entry);
-  return face(cluster, {
-    async own(words) {
-      if (!node()) { // ioredis forgets a node whose connection ends, until it learns the slots again
+  return adapter(cluster, {
+    async callEntry(args) {
+      if (!node()) { // ioredis drops a disconnected node from its pool until it refreshes the slot map
         await new Promise((done) => cluster.refreshSlotsCache(done));
-        throw new Error('the driver has forgotten the node');
+        throw new Error('the entry node is not in the connection pool');
       }
-      return node().call(...words);
+      return node().call(...args);
     },
     nodes: async () => cluster.nodes('master'),
     scan: async (match) => (await Promise.all(cluster.nodes('master').map((each) => scanNode(each, match)))).flat(),
-    async pipeline(commands) { // a Pipeline of ioredis Cluster takes keys of one node only
-      const settled = await Promise.allSettled(commands.map((words) => cluster.call(...words)));
+    async pipeline(commands) { // ioredis's cluster pipelines require all keys to be on one node
+      const settled = await Promise.allSettled(commands.map((args) => cluster.call(...args)));
       return settled.map((each) => (each.status === 'fulfilled' ? each.value : each.reason));
     },
   });
 }
 
-/** The client's own methods under upper-case names, and `extra` ones. */
-function face(client, extra) {
+/** Wraps `client`: exposes its methods under uppercase names, and adds the shared helpers and `extra`. */
+function adapter(client, extra) {
   const common = {
-    setWith: (key, value, options) => client.set(key, value, ...words(options)),
-    getexWith: (key, options) => client.getex(key, ...words(options)),
+    setWith: (key, value, options) => client.set(key, value, ...optionArgs(options)),
+    getexWith: (key, options) => client.getex(key, ...optionArgs(options)),
     buffer: (key) => client.getBuffer(key),
     zadd: (key, scores) => client.zadd(key, ...Object.entries(scores).flatMap(([member, score]) => [score, member])),
     zunionstore: (destination, weights) => client.zunionstore(
       destination, Object.keys(weights).length, ...Object.keys(weights), 'WEIGHTS', ...Object.values(weights),
     ),
-    ranked: async (key) => scored(await client.zrange(key, 0, -1, 'WITHSCORES')),
-    popMin: async (key) => scored(await client.zpopmin(key))[0],
-    fields: async (key) => paired((await client.hscan(key, 0, 'COUNT', 100))[1]),
+    ranked: async (key) => toScoredPairs(await client.zrange(key, 0, -1, 'WITHSCORES')),
+    popMin: async (key) => toScoredPairs(await client.zpopmin(key))[0],
+    fields: async (key) => toPairs((await client.hscan(key, 0, 'COUNT', 100))[1]),
     members: async (key) => (await client.sscan(key, 0, 'COUNT', 100))[1],
     lpopMany: (key, count) => client.lpop(key, count),
     call: (_key, ...rest) => client.call(...rest),
     close: async () => client.disconnect(),
   };
   return new Proxy({ ...common, ...extra }, {
-    get: (own, name) => own[name] || client[String(name).toLowerCase()]?.bind(client),
+    get: (methods, name) => methods[name] || client[String(name).toLowerCase()]?.bind(client),
   });
 }
 
-/** `{ EX: 10, NX: true }` as the words of the command. */
-function words(options) {
+/** `{ EX: 10, NX: true }` as command arguments. */
+function optionArgs(options) {
   return Object.entries(options).flatMap(([name, value]) => (value === true ? [name] : [name, value]));
 }
 
 /** `[a, 1, b, 2]` as `[[a, 1], [b, 2]]`. */
-function paired(flat) {
+function toPairs(flat) {
   return Array.from({ length: flat.length / 2 }, (_, i) => flat.slice(2 * i, 2 * i + 2));
 }
 
-function scored(flat) {
-  return paired(flat).map(([member, score]) => [member, Number(score)]);
+function toScoredPairs(flat) {
+  return toPairs(flat).map(([member, score]) => [member, Number(score)]);
 }
 
-function lowered(commands) {
+function withLowercaseNames(commands) {
   return commands.map(([name, ...rest]) => [name.toLowerCase(), ...rest]);
 }
 
-function unpair(replies) {
+function repliesOrErrors(replies) {
   return replies.map(([error, reply]) => error || reply);
 }
 

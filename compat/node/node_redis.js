@@ -1,5 +1,6 @@
 'use strict';
-// node-redis: plain with RESP3 (its default) and RESP2, and its cluster driver.
+// Adapters for node-redis: the standalone client with RESP3 (its default) or RESP2, and the cluster driver.
+// workload.js describes their interface.
 
 const { createClient, createCluster, RESP_TYPES } = require('redis');
 const { run } = require('./runner.js');
@@ -14,30 +15,30 @@ async function open(job, address, database) {
     : createClient({ url: `redis://${address}`, database, RESP: job.client.endsWith('resp2') ? 2 : 3 });
   client.on('error', () => {}); // a lost connection is reported here too; the client reconnects by itself
   await client.connect();
-  return isCluster(job) ? clusterFace(client, job) : plainFace(client);
+  return isCluster(job) ? clusterAdapter(client, job) : standaloneAdapter(client);
 }
 
-function plainFace(client) {
-  return face(client, {
-    call: (_key, ...words) => client.sendCommand(words),
-    own: (words) => client.sendCommand(words),
+function standaloneAdapter(client) {
+  return adapter(client, {
+    call: (_key, ...args) => client.sendCommand(args),
+    callEntry: (args) => client.sendCommand(args),
     scan: (match) => scanNode(client, match),
-    async listen(channel, pattern, heard) {
+    async listen(channel, pattern, onMessage) {
       const listener = client.duplicate();
       listener.on('error', () => {});
       await listener.connect();
-      await listener.subscribe(channel, heard);
-      await listener.pSubscribe(pattern, heard);
+      await listener.subscribe(channel, onMessage);
+      await listener.pSubscribe(pattern, onMessage);
       return () => listener.destroy();
     },
   });
 }
 
-function clusterFace(cluster, job) {
+function clusterAdapter(cluster, job) {
   const node = async () => cluster.nodeClient(cluster.masters.find((each) => each.address === job.entry));
-  return face(cluster, {
-    call: (key, ...words) => cluster.sendCommand(key, false, words),
-    own: async (words) => (await node()).sendCommand(words),
+  return adapter(cluster, {
+    call: (key, ...args) => cluster.sendCommand(key, false, args),
+    callEntry: async (args) => (await node()).sendCommand(args),
     nodes: () => Promise.all(cluster.masters.map((each) => cluster.nodeClient(each))),
     async scan(match) {
       const parts = await Promise.all(cluster.masters.map(async (each) => scanNode(await cluster.nodeClient(each), match)));
@@ -46,10 +47,10 @@ function clusterFace(cluster, job) {
   });
 }
 
-/** The client's own methods, and `extra` ones. */
-function face(client, extra) {
+/** Wraps `client`: exposes its methods, and adds the shared helpers and `extra`. */
+function adapter(client, extra) {
   const common = {
-    setWith: (key, value, options) => client.set(key, value, modern(options)),
+    setWith: (key, value, options) => client.set(key, value, toSetOptions(options)),
     getexWith: (key, options) => client.getEx(key, options.PERSIST ? { type: 'PERSIST' } : { type: 'EX', value: options.EX }),
     buffer: (key) => client.withTypeMapping(AS_BUFFER).get(key),
     zadd: (key, scores) => client.zAdd(key, Object.entries(scores).map(([value, score]) => ({ value, score }))),
@@ -66,18 +67,18 @@ function face(client, extra) {
     },
     members: async (key) => (await client.sScan(key, '0', { COUNT: 100 })).members,
     lpopMany: (key, count) => client.lPopCount(key, count),
-    async pipeline(commands) { // commands of one turn of the event loop travel together
-      const settled = await Promise.allSettled(commands.map((words) => extra.call(words[1], ...words)));
+    async pipeline(commands) { // node-redis pipelines the commands of one event-loop tick automatically
+      const settled = await Promise.allSettled(commands.map((args) => extra.call(args[1], ...args)));
       return settled.map((each) => (each.status === 'fulfilled' ? each.value : each.reason));
     },
-    SETEX: (...words) => client.setEx(...words),
+    SETEX: (...args) => client.setEx(...args),
     close: async () => client.destroy(),
   };
-  return new Proxy({ ...common, ...extra }, { get: (own, name) => own[name] || client[name]?.bind(client) });
+  return new Proxy({ ...common, ...extra }, { get: (methods, name) => methods[name] || client[name]?.bind(client) });
 }
 
-/** `{ EX: 10, NX: true }` in the form that node-redis 5 and later document. */
-function modern({ NX, XX, GET, KEEPTTL, ...expiration }) {
+/** Converts options such as `{ EX: 10, NX: true }` to the format of node-redis 5 and later. */
+function toSetOptions({ NX, XX, GET, KEEPTTL, ...expiration }) {
   const [type] = Object.keys(expiration);
   return {
     ...(NX && { condition: 'NX' }),

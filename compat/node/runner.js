@@ -1,12 +1,12 @@
 'use strict';
-// The frame of a Node runner: arguments, cases one by one, JSON lines. The same contract as
-// harness/runner.py: one line per case, `{client, case, ok, detail, ms}`; a case fails by throwing, has its
-// own deadline and opens its own connections.
+// The test runner for Node clients: parses the arguments, runs the cases in order, and prints the results. It has the same
+// contract as harness/runner.py: one JSON line per case, `{client, case, ok, detail, ms}`. A case fails by throwing, has its
+// own deadline, and opens its own connections.
 
 const CASE_MS = 100_000;
 const DETAIL_MAX = 500;
 
-/** The job described by the command line. */
+/** Parses the command line into a job. */
 function parseArguments(argv) {
   const job = { many: 10_000, flush: false };
   for (let i = 0; i < argv.length; i += 1) {
@@ -17,13 +17,13 @@ function parseArguments(argv) {
   job.many = Number(job.many);
   job.nodes = job.nodes.split(',');
   job.cases = job.cases.split(',');
-  // Keys of one case share a hash tag, so that cluster drivers take them; `spread` keys do not.
+  // The keys of a case share a hash tag, so cluster drivers accept them in one command. `spread` keys have no hash tag.
   job.key = (name, rest = '') => `{${job.prefix}:${name}}:${rest}`;
   job.spread = (name, rest = '') => `${job.prefix}:${name}:${rest}`;
   return job;
 }
 
-/** Runs the cases of the job that `cases` (name -> async function) knows, then ends the process. */
+/** Runs the job's cases, which `cases` maps from name to async function, and then exits. */
 async function run(cases) {
   const job = parseArguments(process.argv.slice(2));
   for (const name of job.cases) {
@@ -40,29 +40,29 @@ async function run(cases) {
     }
     clearTimeout(timer);
     const line = { client: job.client, case: name, ok: detail === '', detail, ms: Date.now() - started };
-    await new Promise((done) => process.stdout.write(`${JSON.stringify(line)}\n`, done));
+    await new Promise((resolve) => process.stdout.write(`${JSON.stringify(line)}\n`, resolve));
   }
   process.exit(0);
 }
 
-/** An error in one line, with the place in the workload that threw it. */
+/** Formats an error as one line, including the location in workload.js that threw it. */
 function describe(error) {
   const stack = (error && error.stack) || '';
-  const place = stack.split('\n').find((line) => line.includes('workload.js')) || '';
-  return `${error && error.name}: ${error && error.message} ${place.trim()}`.slice(0, DETAIL_MAX);
+  const frame = stack.split('\n').find((line) => line.includes('workload.js')) || '';
+  return `${error && error.name}: ${error && error.message} ${frame.trim()}`.slice(0, DETAIL_MAX);
 }
 
 /** Fails unless the two are equal as JSON (buffers byte for byte). */
-function equal(actual, expected, what = 'reply') {
+function equal(actual, expected, label = 'reply') {
   const same = Buffer.isBuffer(expected)
     ? Buffer.isBuffer(actual) && actual.equals(expected)
     : JSON.stringify(actual) === JSON.stringify(expected);
-  if (!same) throw new Error(`${what}: expected ${short(expected)}, got ${short(actual)}`);
+  if (!same) throw new Error(`${label}: expected ${short(expected)}, got ${short(actual)}`);
 }
 
 /** Fails unless `low <= actual <= high`. */
-function between(actual, low, high, what = 'reply') {
-  if (!(actual >= low && actual <= high)) throw new Error(`${what}: expected ${low}..${high}, got ${short(actual)}`);
+function between(actual, low, high, label = 'reply') {
+  if (!(actual >= low && actual <= high)) throw new Error(`${label}: expected ${low}..${high}, got ${short(actual)}`);
 }
 
 function short(value) {
@@ -72,17 +72,17 @@ function short(value) {
 
 /** Resolves after `ms` milliseconds. */
 function sleep(ms) {
-  return new Promise((done) => setTimeout(done, ms));
+  return new Promise((resolve) => setTimeout(resolve, ms));
 }
 
-/** The answer, asked again for five seconds at most while the connection is gone. */
-async function eventually(ask) {
-  const end = Date.now() + 5_000;
+/** Returns the result of `request`. Retries errors for up to five seconds, so that the client can reconnect. */
+async function eventually(request) {
+  const deadline = Date.now() + 5_000;
   for (;;) {
     try {
-      return await ask();
+      return await request();
     } catch (error) {
-      if (Date.now() > end) throw error;
+      if (Date.now() > deadline) throw error;
       await sleep(50);
     }
   }

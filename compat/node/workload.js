@@ -1,22 +1,22 @@
 'use strict';
-// The shared workload for both Node clients. `open(job, address, db)` gives a face of the client:
-//   COMMAND(…)            the client's own method of that name (arrays for lists of keys, an object for MSET)
-//   setWith(key, value, options), getexWith(key, options)   options as { EX: 10, NX: true }
+// The workload for both Node client libraries. `open(job, address, db)` returns an adapter with these methods:
+//   COMMAND(…)            the library's method of that name (arrays for lists of keys, an object for MSET)
+//   setWith(key, value, options), getexWith(key, options)   options such as { EX: 10, NX: true }
 //   buffer(key)           GET as a Buffer
 //   zadd(key, { a: 1 }), zunionstore(key, { key: weight }), lpopMany(key, count)
-//   ranked(key)           a sorted set as [[member, score], …]; popMin(key) takes the first of them
-//   fields(key)           a page of HSCAN as [[field, value], …]; members(key) one of SSCAN
-//   call(key, ...words)   a raw command, routed by key
+//   ranked(key)           a sorted set as [[member, score], …]; popMin(key) pops the first pair
+//   fields(key)           one HSCAN page as [[field, value], …]; members(key) returns one SSCAN page
+//   call(key, ...args)    a raw command, routed by key
 //   pipeline(commands)    the replies in order, errors as Error values
-//   scan(match)           every key
-//   listen(channel, pattern, heard)   calls `heard` with each message; resolves to a function that ends it
-//   own(words)            a raw command on the connection that serves the entry node
-//   nodes()               clients of every node a cluster driver found
+//   scan(match)           every matching key
+//   listen(channel, pattern, onMessage)   subscribes; resolves to a function that unsubscribes
+//   callEntry(args)       a raw command, sent to the entry node
+//   nodes()               a client for every node that a cluster driver has discovered
 //   close()
 
 const { equal, between, sleep, eventually } = require('./runner.js');
 
-/** The cases by name, for clients opened by `open`; `cluster(job)` says whether it is a cluster driver. */
+/** Returns the cases by name. `open` creates a client, and `cluster(job)` returns whether it is a cluster driver. */
 function workload(open, cluster) {
   const withClient = (body) => async (job) => {
     const c = await open(job, job.entry, 0);
@@ -34,7 +34,7 @@ function workload(open, cluster) {
     'mget-mset': (c, job) => mget(c, job, cluster(job) ? job.key : job.spread),
     'del-exists': (c, job) => delExists(c, job, cluster(job) ? job.key : job.spread),
     scan: (c, job) => scan(c, job, cluster(job)),
-    errors, unknown, reconnect, moving,
+    errors, unknown, reconnect, rebalancing,
     databases: (c, job) => databases(c, job, open),
     nodes: (c, job) => nodes(job, open),
     pubsub: (c, job) => pubsub(job, open),
@@ -42,24 +42,24 @@ function workload(open, cluster) {
   return Object.fromEntries(Object.entries(cases).map(([name, body]) => [name, withClient(body)]));
 }
 
-/** Subscribers at every node get what is published at any, by channel and by pattern. */
+/** Subscribers on every node receive the messages published on any node, by channel and by pattern. */
 async function pubsub(job, open) {
-  const faces = await Promise.all(job.nodes.map((address) => open(job, address, 0)));
-  const heard = faces.map(() => []);
+  const clients = await Promise.all(job.nodes.map((address) => open(job, address, 0)));
+  const received = clients.map(() => []);
   const [channel, pattern] = [job.key('pubsub', 'news'), job.key('pubsub', 'n*')];
-  const ends = await Promise.all(faces.map((each, i) => each.listen(channel, pattern, (text) => heard[i].push(text))));
-  const texts = faces.map((_, i) => `from ${i}`);
-  for (const [i, publisher] of faces.entries()) {
-    equal(await publisher.PUBLISH(channel, texts[i]), 2 * faces.length, 'receivers');
-    for (let looks = 0; looks < 1000 && heard.some((own) => own.length < 2 * (i + 1)); looks += 1) await sleep(10);
+  const unsubscribers = await Promise.all(clients.map((each, i) => each.listen(channel, pattern, (text) => received[i].push(text))));
+  const texts = clients.map((_, i) => `from ${i}`);
+  for (const [i, publisher] of clients.entries()) {
+    equal(await publisher.PUBLISH(channel, texts[i]), 2 * clients.length, 'receivers');
+    for (let polls = 0; polls < 1000 && received.some((messages) => messages.length < 2 * (i + 1)); polls += 1) await sleep(10);
   }
-  for (const own of heard) equal(own, texts.flatMap((text) => [text, text]));
-  for (const end of ends) end();
-  for (const each of faces) await each.close();
+  for (const messages of received) equal(messages, texts.flatMap((text) => [text, text]));
+  for (const unsubscribe of unsubscribers) unsubscribe();
+  for (const each of clients) await each.close();
 }
 
-/** Fails unless the promise is refused with a message that begins with `text`. */
-async function refuses(promise, text) {
+/** Fails unless the promise is rejected with a message that begins with `text`. */
+async function expectError(promise, text) {
   let reply;
   try {
     reply = await promise;
@@ -151,7 +151,7 @@ async function collections(c, job) {
   for (const [i, key] of keys.entries()) equal(await c.TYPE(key), names[i], 'TYPE');
   equal(await c.EXPIRE(keys[0], 100), 1);
   between(await c.TTL(keys[0]), 98, 100, 'TTL of a hash');
-  await refuses(c.GET(keys[0]), 'WRONGTYPE Operation against a key');
+  await expectError(c.GET(keys[0]), 'WRONGTYPE Operation against a key');
   equal(await c.RPOP(keys[3]), 'e', 'the last element');
   equal(await c.EXISTS(keys[3]), 0, 'EXISTS of an emptied list');
   equal(await c.DEL([...keys, ...others]), 6);
@@ -216,11 +216,11 @@ async function lists(c, key, other) {
 }
 
 async function binary(c, job) {
-  const every = Buffer.concat([Buffer.from(Array.from({ length: 256 }, (_, i) => i)), Buffer.from('\r\n$5\r\n\0')]);
-  const key = Buffer.concat([Buffer.from(job.key('binary')), every]);
-  equal(await c.SET(key, every), 'OK');
-  equal(await c.buffer(key), every);
-  equal(await c.STRLEN(key), every.length);
+  const allBytes = Buffer.concat([Buffer.from(Array.from({ length: 256 }, (_, i) => i)), Buffer.from('\r\n$5\r\n\0')]);
+  const key = Buffer.concat([Buffer.from(job.key('binary')), allBytes]);
+  equal(await c.SET(key, allBytes), 'OK');
+  equal(await c.buffer(key), allBytes);
+  equal(await c.STRLEN(key), allBytes.length);
   equal(await c.DEL(key), 1);
 }
 
@@ -249,7 +249,7 @@ async function bigValue(c, key, size) {
   for (let i = 0; i < 65_537; i += 1) value[i] = (i * 7 + (i >> 8) * 13) & 0xff;
   for (let done = 65_537; done < size; done *= 2) value.copy(value, done, 0, Math.min(done, size - done));
   equal(await c.SET(key, value), 'OK');
-  equal(await c.buffer(key), value, 'the value that comes back');
+  equal(await c.buffer(key), value, 'the value read back');
   equal(await c.STRLEN(key), size);
   equal(await c.DEL(key), 1);
 }
@@ -266,7 +266,7 @@ async function pipeline(c, job) {
   replies.forEach((reply, i) => equal(reply, i % 2 === 0 ? 'OK' : String((i - 1) / 2), `reply ${i}`));
   const key = job.key('pipeline', 'mixed');
   const mixed = await c.pipeline([['SET', key, 'text'], ['INCR', key], ['GET', key], ['DEL', key]]);
-  equal(mixed[1] instanceof Error, true, 'INCR of text fails in its place');
+  equal(mixed[1] instanceof Error, true, 'the reply to INCR of a non-number is an error');
   equal([mixed[0], mixed[2], mixed[3]], ['OK', 'text', 1]);
   const deleted = await c.pipeline(Array.from({ length: half }, (_, i) => ['DEL', job.spread('pipeline', i)]));
   equal(deleted.reduce((sum, n) => sum + n, 0), half, 'deleted');
@@ -275,9 +275,9 @@ async function pipeline(c, job) {
 async function expiry(c, job) {
   const key = job.key('expiry');
   equal(await c.setWith(key, 'v', { PX: 300 }), 'OK');
-  const end = Date.now() + 3_000;
+  const deadline = Date.now() + 3_000;
   while ((await c.GET(key)) !== null) {
-    between(Date.now(), 0, end, 'the key has not expired by');
+    between(Date.now(), 0, deadline, 'time while the key still exists');
     await sleep(20);
   }
   equal(await c.TTL(key), -2);
@@ -299,13 +299,13 @@ async function expiry(c, job) {
   equal(await c.EXISTS(key), 0);
 }
 
-/** While nodes come and go (`moving.py`) what was written is read, until somebody says that it is over. */
-async function moving(c, job) {
+/** Every write can be read back while nodes join and leave. Runs until `rebalancing.py` sets the key `rebalancing:done`. */
+async function rebalancing(c, job) {
   let rounds = 0;
-  while ((await eventually(() => c.GET('moving:over'))) === null) {
+  while ((await eventually(() => c.GET('rebalancing:done'))) === null) {
     rounds += 1;
     for (let i = 0; i < 20; i += 1) {
-      const key = job.spread('moving', i);
+      const key = job.spread('rebalancing', i);
       await eventually(() => c.SET(key, String(rounds)));
       equal(await eventually(() => c.GET(key)), String(rounds), key);
     }
@@ -321,10 +321,10 @@ async function counters(c, job) {
   equal(await c.DECRBY(key, 100), -59);
   equal(await c.INCRBYFLOAT(key, 0.5), '-58.5');
   equal(await c.SET(key, '9223372036854775807'), 'OK');
-  await refuses(c.INCR(key), 'ERR increment or decrement would overflow');
+  await expectError(c.INCR(key), 'ERR increment or decrement would overflow');
   equal(await c.DEL(key), 1);
   const replies = await Promise.all(Array.from({ length: 500 }, () => c.INCR(key)));
-  equal(replies.sort((a, b) => a - b), Array.from({ length: 500 }, (_, i) => i + 1), 'five hundred INCR at once');
+  equal(replies.sort((a, b) => a - b), Array.from({ length: 500 }, (_, i) => i + 1), '500 concurrent INCRs');
   equal(await c.DEL(key), 1);
 }
 
@@ -354,10 +354,10 @@ async function scan(c, job, isCluster) {
   const expected = new Set(Array.from({ length: job.many }, (_, i) => job.spread('scan', i)));
   await c.pipeline([...expected].map((key) => ['SET', key, 'v']));
   const found = await c.scan(job.spread('scan', '*'));
-  equal(new Set(found).size, expected.size, 'different keys found');
-  equal(found.every((key) => expected.has(key)), true, 'only keys of the pattern');
-  // A cluster driver asks every primary; every Gyre node answers for the whole cluster.
-  if (!isCluster) equal(found.length, expected.size, 'keys found, with repetitions');
+  equal(new Set(found).size, expected.size, 'distinct keys found');
+  equal(found.every((key) => expected.has(key)), true, 'all keys match the pattern');
+  // A cluster driver sees duplicates: it scans every primary, and every Gyre node returns the keys of the whole cluster.
+  if (!isCluster) equal(found.length, expected.size, 'keys found, including duplicates');
   const unlinked = await c.pipeline([...expected].map((key) => ['UNLINK', key]));
   equal(unlinked.reduce((sum, n) => sum + n, 0), expected.size, 'unlinked');
 }
@@ -365,51 +365,51 @@ async function scan(c, job, isCluster) {
 async function errors(c, job) {
   const key = job.key('errors');
   equal(await c.SET(key, 'text'), 'OK');
-  await refuses(c.INCR(key), 'ERR value is not an integer or out of range');
-  await refuses(c.INCRBYFLOAT(key, 1), 'ERR value is not a valid float');
-  await refuses(c.call(key, 'SET', key, 'v', 'BOGUS'), 'ERR syntax error');
-  await refuses(c.call(key, 'SET', key, 'v', 'EX', '0'), "ERR invalid expire time in 'set' command");
-  await refuses(c.call(key, 'GET', key, 'more'), "ERR wrong number of arguments for 'get' command");
-  await refuses(c.SETRANGE(key, -1, 'v'), 'ERR offset is out of range');
-  await refuses(c.RENAME(job.key('errors', 'none'), key), 'ERR no such key');
+  await expectError(c.INCR(key), 'ERR value is not an integer or out of range');
+  await expectError(c.INCRBYFLOAT(key, 1), 'ERR value is not a valid float');
+  await expectError(c.call(key, 'SET', key, 'v', 'BOGUS'), 'ERR syntax error');
+  await expectError(c.call(key, 'SET', key, 'v', 'EX', '0'), "ERR invalid expire time in 'set' command");
+  await expectError(c.call(key, 'GET', key, 'more'), "ERR wrong number of arguments for 'get' command");
+  await expectError(c.SETRANGE(key, -1, 'v'), 'ERR offset is out of range');
+  await expectError(c.RENAME(job.key('errors', 'none'), key), 'ERR no such key');
   equal(await c.GET(key), 'text');
   equal(await c.DEL(key), 1);
 }
 
 async function unknown(c) {
-  const before = await c.own(['CLIENT', 'ID']);
-  await refuses(c.own(['FOO.BAR', 'x']), "ERR unknown command 'FOO.BAR'");
-  await refuses(c.own(['CLIENT', 'NOSUCH']), "ERR unknown subcommand 'NOSUCH'");
-  equal(await c.own(['CLIENT', 'ID']), before, 'CLIENT ID after unknown commands');
+  const before = await c.callEntry(['CLIENT', 'ID']);
+  await expectError(c.callEntry(['FOO.BAR', 'x']), "ERR unknown command 'FOO.BAR'");
+  await expectError(c.callEntry(['CLIENT', 'NOSUCH']), "ERR unknown subcommand 'NOSUCH'");
+  equal(await c.callEntry(['CLIENT', 'ID']), before, 'CLIENT ID after unknown commands');
 }
 
 async function reconnect(c, job) {
   const key = job.key('reconnect');
   equal(await c.SET(key, 'v'), 'OK');
-  const before = await c.own(['CLIENT', 'ID']);
-  equal(await c.own(['CLIENT', 'KILL', 'ID', String(before), 'SKIPME', 'no']), 1, 'CLIENT KILL');
-  const after = await eventually(() => c.own(['CLIENT', 'ID']));
+  const before = await c.callEntry(['CLIENT', 'ID']);
+  equal(await c.callEntry(['CLIENT', 'KILL', 'ID', String(before), 'SKIPME', 'no']), 1, 'CLIENT KILL');
+  const after = await eventually(() => c.callEntry(['CLIENT', 'ID']));
   equal(after !== before, true, 'a new connection');
   equal(await eventually(() => c.GET(key)), 'v');
   equal(await c.DEL(key), 1);
 }
 
-async function databases(zero, job, open) {
+async function databases(db0, job, open) {
   const key = job.key('databases');
-  const nine = await open(job, job.entry, 9);
+  const db9 = await open(job, job.entry, 9);
   try {
-    equal(await zero.SET(key, '0'), 'OK');
-    equal(await nine.GET(key), null);
-    equal(await nine.SET(key, '9'), 'OK');
-    equal(await zero.GET(key), '0');
+    equal(await db0.SET(key, '0'), 'OK');
+    equal(await db9.GET(key), null);
+    equal(await db9.SET(key, '9'), 'OK');
+    equal(await db0.GET(key), '0');
     if (job.flush) {
-      equal(await nine.FLUSHDB(), 'OK');
-      equal(await nine.DBSIZE(), 0, 'DBSIZE after FLUSHDB');
+      equal(await db9.FLUSHDB(), 'OK');
+      equal(await db9.DBSIZE(), 0, 'DBSIZE after FLUSHDB');
     }
-    equal(await nine.DEL(key), job.flush ? 0 : 1);
-    equal(await zero.DEL(key), 1);
+    equal(await db9.DEL(key), job.flush ? 0 : 1);
+    equal(await db0.DEL(key), 1);
   } finally {
-    await nine.close();
+    await db9.close();
   }
 }
 

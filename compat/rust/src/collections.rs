@@ -1,5 +1,5 @@
-//! The case `collections`: hashes, sets, sorted sets and lists. It is about each library's own methods and
-//! what they make of the replies, so it is written for each library and not over [`crate::face::Face`].
+//! The `collections` case: hashes, sets, sorted sets and lists. It tests each library's typed methods and reply
+//! conversions, so it is written once per library instead of using [`crate::adapter::Adapter`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -17,9 +17,9 @@ use redis::{AsyncCommands, Commands, Direction, LposOptions, ValueType};
 
 use crate::job::Job;
 
-type Done = Result<(), String>;
+type CaseResult = Result<(), String>;
 
-/// The keys of the case; each type but the first has two.
+/// The keys of the case: one hash, and two of each other type.
 fn keys(job: &Job) -> [String; 7] {
     ["hash", "set", "set2", "zset", "zset2", "list", "list2"].map(|name| job.key("collections", name))
 }
@@ -28,171 +28,171 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Fails unless the reply is this one; the client reads it as the type of `expected`.
-fn same<T: Debug + PartialEq, E: ToString>(reply: Result<T, E>, expected: T, what: &str) -> Done {
-    let reply = reply.map_err(|error| format!("{what}: {}", error.to_string()))?;
-    if reply == expected { Ok(()) } else { Err(format!("{what}: expected {expected:?}, got {reply:?}")) }
+/// Fails unless the reply equals `expected`. The client converts it to the type of `expected`.
+fn expect_eq<T: Debug + PartialEq, E: ToString>(reply: Result<T, E>, expected: T, label: &str) -> CaseResult {
+    let reply = reply.map_err(|error| format!("{label}: {}", error.to_string()))?;
+    if reply == expected { Ok(()) } else { Err(format!("{label}: expected {expected:?}, got {reply:?}")) }
 }
 
-/// Fails unless the reply is the error for a key of another type.
-fn wrong_type<E: ToString>(reply: Result<Option<i32>, E>) -> Done {
+/// Fails unless the reply is a WRONGTYPE error.
+fn wrong_type<E: ToString>(reply: Result<Option<i32>, E>) -> CaseResult {
     match reply.map_err(text) {
         Err(error) if error.contains("WRONGTYPE") => Ok(()),
-        other => Err(format!("expected an error WRONGTYPE, got {other:?}")),
+        other => Err(format!("expected a WRONGTYPE error, got {other:?}")),
     }
 }
 
-/// The case for redis-rs; the blocking connections have no `.await`.
+/// Defines the case for redis-rs. `$wait` is `.await`, or empty for a blocking connection.
 macro_rules! redis_rs {
     ($name:ident, $commands:ident, $next:ident; $($wait:tt)*) => {
-        pub async fn $name<C: $commands>(c: &mut C, job: &Job) -> Done {
+        pub async fn $name<C: $commands>(c: &mut C, job: &Job) -> CaseResult {
             let all = keys(job);
             let [hash, set, set2, zset, zset2, list, list2] = &all;
 
-            same(c.hset_multiple(hash, &[(1, 10), (2, 20), (3, 30)]) $($wait)*, (), "HMSET")?;
-            same(c.hset(hash, 4, 40) $($wait)*, 1, "HSET")?;
-            same(c.hget(hash, 2) $($wait)*, Some(20), "HGET")?;
-            same(c.hget(hash, 9) $($wait)*, None::<i32>, "HGET of a missing field")?;
-            same(c.hmget(hash, &[1, 9, 3]) $($wait)*, vec![Some(10), None, Some(30)], "HMGET")?;
-            same(c.hincr(hash, 2, 5) $($wait)*, 25, "HINCRBY")?;
-            same(c.hincr(hash, 4, 0.5) $($wait)*, 40.5, "HINCRBYFLOAT")?;
-            same(c.hdel(hash, &[3, 4, 9]) $($wait)*, 2, "HDEL")?;
-            same(c.hlen(hash) $($wait)*, 2, "HLEN")?;
-            same(c.hgetall(hash) $($wait)*, BTreeMap::from([(1, 10), (2, 25)]), "HGETALL")?;
+            expect_eq(c.hset_multiple(hash, &[(1, 10), (2, 20), (3, 30)]) $($wait)*, (), "HMSET")?;
+            expect_eq(c.hset(hash, 4, 40) $($wait)*, 1, "HSET")?;
+            expect_eq(c.hget(hash, 2) $($wait)*, Some(20), "HGET")?;
+            expect_eq(c.hget(hash, 9) $($wait)*, None::<i32>, "HGET of a missing field")?;
+            expect_eq(c.hmget(hash, &[1, 9, 3]) $($wait)*, vec![Some(10), None, Some(30)], "HMGET")?;
+            expect_eq(c.hincr(hash, 2, 5) $($wait)*, 25, "HINCRBY")?;
+            expect_eq(c.hincr(hash, 4, 0.5) $($wait)*, 40.5, "HINCRBYFLOAT")?;
+            expect_eq(c.hdel(hash, &[3, 4, 9]) $($wait)*, 2, "HDEL")?;
+            expect_eq(c.hlen(hash) $($wait)*, 2, "HLEN")?;
+            expect_eq(c.hgetall(hash) $($wait)*, BTreeMap::from([(1, 10), (2, 25)]), "HGETALL")?;
             {
                 let mut pairs = c.hscan(hash) $($wait)*.map_err(text)?;
                 let mut found = BTreeSet::<(i32, i32)>::new();
                 while let Some(pair) = pairs.$next() $($wait)* {
                     found.insert(pair.map_err(text)?);
                 }
-                same(Ok::<_, String>(found), BTreeSet::from([(1, 10), (2, 25)]), "HSCAN")?;
+                expect_eq(Ok::<_, String>(found), BTreeSet::from([(1, 10), (2, 25)]), "HSCAN")?;
             }
 
-            same(c.sadd(set, &[1, 2, 3]) $($wait)*, 3, "SADD")?;
-            same(c.smembers(set) $($wait)*, BTreeSet::from([1, 2, 3]), "SMEMBERS")?;
-            same(c.sismember(set, 1) $($wait)*, true, "SISMEMBER")?;
-            same(c.srem(set, &[1, 9]) $($wait)*, 1, "SREM")?;
-            same(c.sismember(set, 1) $($wait)*, false, "SISMEMBER after SREM")?;
-            same(c.sadd(set2, &[3, 4]) $($wait)*, 2, "SADD")?;
-            same(c.sinter(&[set, set2]) $($wait)*, vec![3], "SINTER")?;
+            expect_eq(c.sadd(set, &[1, 2, 3]) $($wait)*, 3, "SADD")?;
+            expect_eq(c.smembers(set) $($wait)*, BTreeSet::from([1, 2, 3]), "SMEMBERS")?;
+            expect_eq(c.sismember(set, 1) $($wait)*, true, "SISMEMBER")?;
+            expect_eq(c.srem(set, &[1, 9]) $($wait)*, 1, "SREM")?;
+            expect_eq(c.sismember(set, 1) $($wait)*, false, "SISMEMBER after SREM")?;
+            expect_eq(c.sadd(set2, &[3, 4]) $($wait)*, 2, "SADD")?;
+            expect_eq(c.sinter(&[set, set2]) $($wait)*, vec![3], "SINTER")?;
             {
                 let mut members = c.sscan(set) $($wait)*.map_err(text)?;
                 let mut found = BTreeSet::<i32>::new();
                 while let Some(member) = members.$next() $($wait)* {
                     found.insert(member.map_err(text)?);
                 }
-                same(Ok::<_, String>(found), BTreeSet::from([2, 3]), "SSCAN")?;
+                expect_eq(Ok::<_, String>(found), BTreeSet::from([2, 3]), "SSCAN")?;
             }
-            same(c.spop(set2) $($wait)*.map(|member: i32| member == 3 || member == 4), true, "SPOP")?;
-            same(c.scard(set2) $($wait)*, 1, "SCARD")?;
+            expect_eq(c.spop(set2) $($wait)*.map(|member: i32| member == 3 || member == 4), true, "SPOP")?;
+            expect_eq(c.scard(set2) $($wait)*, 1, "SCARD")?;
 
-            same(c.zadd_multiple(zset, &[(1.0, 1), (2.0, 2), (3.5, 3)]) $($wait)*, 3, "ZADD")?;
+            expect_eq(c.zadd_multiple(zset, &[(1.0, 1), (2.0, 2), (3.5, 3)]) $($wait)*, 3, "ZADD")?;
             let scores = vec![(1, 1.0), (2, 2.0), (3, 3.5)];
-            same(c.zrange_withscores(zset, 0, -1) $($wait)*, scores, "ZRANGE WITHSCORES")?;
-            same(c.zrangebyscore(zset, "(1", "+inf") $($wait)*, vec![2, 3], "ZRANGEBYSCORE")?;
-            same(c.zincr(zset, 1, 0.5) $($wait)*, 1.5, "ZINCRBY")?;
-            same(c.zscore(zset, 1) $($wait)*, Some(1.5), "ZSCORE")?;
-            same(c.zrank(zset, 3) $($wait)*, Some(2), "ZRANK")?;
-            same(c.zrank(zset, 9) $($wait)*, None::<i32>, "ZRANK of a missing member")?;
-            same(c.zadd(zset2, 1, 10) $($wait)*, 1, "ZADD")?;
-            same(c.zunionstore_weights(zset2, &[(zset, 2), (zset2, 1)]) $($wait)*, 3, "ZUNIONSTORE")?;
-            same(c.zscore(zset2, 1) $($wait)*, 13.0, "ZSCORE after ZUNIONSTORE")?;
-            same(c.zpopmin(zset, 1) $($wait)*, vec![(1, 1.5)], "ZPOPMIN")?;
+            expect_eq(c.zrange_withscores(zset, 0, -1) $($wait)*, scores, "ZRANGE WITHSCORES")?;
+            expect_eq(c.zrangebyscore(zset, "(1", "+inf") $($wait)*, vec![2, 3], "ZRANGEBYSCORE")?;
+            expect_eq(c.zincr(zset, 1, 0.5) $($wait)*, 1.5, "ZINCRBY")?;
+            expect_eq(c.zscore(zset, 1) $($wait)*, Some(1.5), "ZSCORE")?;
+            expect_eq(c.zrank(zset, 3) $($wait)*, Some(2), "ZRANK")?;
+            expect_eq(c.zrank(zset, 9) $($wait)*, None::<i32>, "ZRANK of a missing member")?;
+            expect_eq(c.zadd(zset2, 1, 10) $($wait)*, 1, "ZADD")?;
+            expect_eq(c.zunionstore_weights(zset2, &[(zset, 2), (zset2, 1)]) $($wait)*, 3, "ZUNIONSTORE")?;
+            expect_eq(c.zscore(zset2, 1) $($wait)*, 13.0, "ZSCORE after ZUNIONSTORE")?;
+            expect_eq(c.zpopmin(zset, 1) $($wait)*, vec![(1, 1.5)], "ZPOPMIN")?;
 
-            same(c.rpush(list, &[2, 3, 4]) $($wait)*, 3, "RPUSH")?;
-            same(c.lpush(list, 1) $($wait)*, 4, "LPUSH")?;
-            same(c.lrange(list, 0, -1) $($wait)*, vec![1, 2, 3, 4], "LRANGE")?;
-            same(c.lindex(list, -1) $($wait)*, 4, "LINDEX")?;
-            same(c.lpos(list, 3, LposOptions::default()) $($wait)*, Some(2), "LPOS")?;
-            same(c.lpop(list, NonZeroUsize::new(2)) $($wait)*, vec![1, 2], "LPOP with a count")?;
-            same(c.rpush(list, &[5, 6]) $($wait)*, 4, "RPUSH")?;
-            same(c.rpop(list, None) $($wait)*, 6, "RPOP")?;
-            same(c.ltrim(list, 1, -1) $($wait)*, (), "LTRIM")?;
-            same(c.lmove(list, list2, Direction::Left, Direction::Right) $($wait)*, 4, "LMOVE")?;
-            same(c.llen(list) $($wait)*, 1, "LLEN")?;
+            expect_eq(c.rpush(list, &[2, 3, 4]) $($wait)*, 3, "RPUSH")?;
+            expect_eq(c.lpush(list, 1) $($wait)*, 4, "LPUSH")?;
+            expect_eq(c.lrange(list, 0, -1) $($wait)*, vec![1, 2, 3, 4], "LRANGE")?;
+            expect_eq(c.lindex(list, -1) $($wait)*, 4, "LINDEX")?;
+            expect_eq(c.lpos(list, 3, LposOptions::default()) $($wait)*, Some(2), "LPOS")?;
+            expect_eq(c.lpop(list, NonZeroUsize::new(2)) $($wait)*, vec![1, 2], "LPOP with a count")?;
+            expect_eq(c.rpush(list, &[5, 6]) $($wait)*, 4, "RPUSH")?;
+            expect_eq(c.rpop(list, None) $($wait)*, 6, "RPOP")?;
+            expect_eq(c.ltrim(list, 1, -1) $($wait)*, (), "LTRIM")?;
+            expect_eq(c.lmove(list, list2, Direction::Left, Direction::Right) $($wait)*, 4, "LMOVE")?;
+            expect_eq(c.llen(list) $($wait)*, 1, "LLEN")?;
 
-            same(c.key_type(hash) $($wait)*, ValueType::Hash, "TYPE")?;
-            same(c.key_type(set) $($wait)*, ValueType::Set, "TYPE")?;
-            same(c.key_type(zset) $($wait)*, ValueType::ZSet, "TYPE")?;
-            same(c.key_type(list) $($wait)*, ValueType::List, "TYPE")?;
-            same(c.expire(hash, 100) $($wait)*, true, "EXPIRE")?;
-            same(c.ttl(hash) $($wait)*.map(|ttl: i32| (98..=100).contains(&ttl)), true, "TTL")?;
+            expect_eq(c.key_type(hash) $($wait)*, ValueType::Hash, "TYPE")?;
+            expect_eq(c.key_type(set) $($wait)*, ValueType::Set, "TYPE")?;
+            expect_eq(c.key_type(zset) $($wait)*, ValueType::ZSet, "TYPE")?;
+            expect_eq(c.key_type(list) $($wait)*, ValueType::List, "TYPE")?;
+            expect_eq(c.expire(hash, 100) $($wait)*, true, "EXPIRE")?;
+            expect_eq(c.ttl(hash) $($wait)*.map(|ttl: i32| (98..=100).contains(&ttl)), true, "TTL")?;
             wrong_type(c.get(hash) $($wait)*)?;
-            same(c.rpop(list, None) $($wait)*, 5, "RPOP of the last element")?;
-            same(c.exists(list) $($wait)*, false, "EXISTS of an emptied list")?;
-            same(c.del(&all) $($wait)*, 6, "DEL")
+            expect_eq(c.rpop(list, None) $($wait)*, 5, "RPOP of the last element")?;
+            expect_eq(c.exists(list) $($wait)*, false, "EXISTS of an emptied list")?;
+            expect_eq(c.del(&all) $($wait)*, 6, "DEL")
         }
     };
 }
 
 redis_rs!(blocking, Commands, next;);
-redis_rs!(waiting, AsyncCommands, next_item; .await);
+redis_rs!(asynchronous, AsyncCommands, next_item; .await);
 
 /// The case for fred.
-pub async fn fred(c: &Client, job: &Job) -> Done {
+pub async fn fred(c: &Client, job: &Job) -> CaseResult {
     let all = keys(job);
     let [hash, set, set2, zset, zset2, list, list2] = &all;
 
-    same(c.hset(hash, [(1, 10), (2, 20), (3, 30)]).await, 3, "HSET")?;
-    same(c.hget(hash, 2).await, Some(20), "HGET")?;
-    same(c.hget(hash, 9).await, None::<i32>, "HGET of a missing field")?;
-    same(c.hmget(hash, vec![1, 9, 3]).await, vec![Some(10), None, Some(30)], "HMGET")?;
-    same(c.hincrby(hash, 2, 5).await, 25, "HINCRBY")?;
-    same(c.hincrbyfloat(hash, 3, 0.5).await, 30.5, "HINCRBYFLOAT")?;
-    same(c.hdel(hash, vec![3, 9]).await, 1, "HDEL")?;
-    same(c.hlen(hash).await, 2, "HLEN")?;
-    same(c.hgetall(hash).await, BTreeMap::from([(1, 10), (2, 25)]), "HGETALL")?;
+    expect_eq(c.hset(hash, [(1, 10), (2, 20), (3, 30)]).await, 3, "HSET")?;
+    expect_eq(c.hget(hash, 2).await, Some(20), "HGET")?;
+    expect_eq(c.hget(hash, 9).await, None::<i32>, "HGET of a missing field")?;
+    expect_eq(c.hmget(hash, vec![1, 9, 3]).await, vec![Some(10), None, Some(30)], "HMGET")?;
+    expect_eq(c.hincrby(hash, 2, 5).await, 25, "HINCRBY")?;
+    expect_eq(c.hincrbyfloat(hash, 3, 0.5).await, 30.5, "HINCRBYFLOAT")?;
+    expect_eq(c.hdel(hash, vec![3, 9]).await, 1, "HDEL")?;
+    expect_eq(c.hlen(hash).await, 2, "HLEN")?;
+    expect_eq(c.hgetall(hash).await, BTreeMap::from([(1, 10), (2, 25)]), "HGETALL")?;
     let page = pin!(c.hscan(hash, "*", Some(100))).next().await.ok_or("no page of HSCAN")?;
     let found = page.map(|mut page| page.take_results().map_or(Value::Null, Value::Map));
-    same(found.and_then(Value::convert), BTreeMap::from([(1, 10), (2, 25)]), "HSCAN")?;
+    expect_eq(found.and_then(Value::convert), BTreeMap::from([(1, 10), (2, 25)]), "HSCAN")?;
 
-    same(c.sadd(set, vec![1, 2, 3]).await, 3, "SADD")?;
-    same(c.smembers(set).await, BTreeSet::from([1, 2, 3]), "SMEMBERS")?;
-    same(c.sismember(set, 1).await, true, "SISMEMBER")?;
-    same(c.srem(set, vec![1, 9]).await, 1, "SREM")?;
-    same(c.sismember(set, 1).await, false, "SISMEMBER after SREM")?;
-    same(c.sadd(set2, vec![3, 4]).await, 2, "SADD")?;
-    same(c.sinter(vec![set, set2]).await, vec![3], "SINTER")?;
+    expect_eq(c.sadd(set, vec![1, 2, 3]).await, 3, "SADD")?;
+    expect_eq(c.smembers(set).await, BTreeSet::from([1, 2, 3]), "SMEMBERS")?;
+    expect_eq(c.sismember(set, 1).await, true, "SISMEMBER")?;
+    expect_eq(c.srem(set, vec![1, 9]).await, 1, "SREM")?;
+    expect_eq(c.sismember(set, 1).await, false, "SISMEMBER after SREM")?;
+    expect_eq(c.sadd(set2, vec![3, 4]).await, 2, "SADD")?;
+    expect_eq(c.sinter(vec![set, set2]).await, vec![3], "SINTER")?;
     let page = pin!(c.sscan(set, "*", Some(100))).next().await.ok_or("no page of SSCAN")?;
     let found = page.map(|mut page| page.take_results().map_or(Value::Null, Value::Array));
-    same(found.and_then(Value::convert), BTreeSet::from([2, 3]), "SSCAN")?;
-    same(c.spop(set2, None).await.map(|member: i32| member == 3 || member == 4), true, "SPOP")?;
-    same(c.scard(set2).await, 1, "SCARD")?;
+    expect_eq(found.and_then(Value::convert), BTreeSet::from([2, 3]), "SSCAN")?;
+    expect_eq(c.spop(set2, None).await.map(|member: i32| member == 3 || member == 4), true, "SPOP")?;
+    expect_eq(c.scard(set2).await, 1, "SCARD")?;
 
     let scores = vec![(1.0, 1), (2.0, 2), (3.5, 3)];
-    same(c.zadd(zset, None, None, false, false, scores).await, 3, "ZADD")?;
+    expect_eq(c.zadd(zset, None, None, false, false, scores).await, 3, "ZADD")?;
     let scores = vec![(1, 1.0), (2, 2.0), (3, 3.5)];
-    same(c.zrange(zset, 0_i64, -1_i64, None, false, None, true).await, scores, "ZRANGE WITHSCORES")?;
+    expect_eq(c.zrange(zset, 0_i64, -1_i64, None, false, None, true).await, scores, "ZRANGE WITHSCORES")?;
     let above = ZRange { kind: ZRangeKind::Exclusive, range: ZRangeBound::Score(1.0) };
-    same(c.zrangebyscore(zset, above, "+inf", false, None).await, vec![2, 3], "ZRANGEBYSCORE")?;
-    same(c.zincrby(zset, 0.5, 1).await, 1.5, "ZINCRBY")?;
-    same(c.zscore(zset, 1).await, Some(1.5), "ZSCORE")?;
-    same(c.zrank(zset, 3, false).await, Some(2), "ZRANK")?;
-    same(c.zrank(zset, 9, false).await, None::<i32>, "ZRANK of a missing member")?;
-    same(c.zadd(zset2, None, None, false, false, (10.0, 1)).await, 1, "ZADD")?;
-    same(c.zunionstore(zset2, vec![zset, zset2], vec![2.0, 1.0], None).await, 3, "ZUNIONSTORE")?;
-    same(c.zscore(zset2, 1).await, 13.0, "ZSCORE after ZUNIONSTORE")?;
-    same(c.zpopmin(zset, Some(1)).await, vec![(1, 1.5)], "ZPOPMIN")?;
+    expect_eq(c.zrangebyscore(zset, above, "+inf", false, None).await, vec![2, 3], "ZRANGEBYSCORE")?;
+    expect_eq(c.zincrby(zset, 0.5, 1).await, 1.5, "ZINCRBY")?;
+    expect_eq(c.zscore(zset, 1).await, Some(1.5), "ZSCORE")?;
+    expect_eq(c.zrank(zset, 3, false).await, Some(2), "ZRANK")?;
+    expect_eq(c.zrank(zset, 9, false).await, None::<i32>, "ZRANK of a missing member")?;
+    expect_eq(c.zadd(zset2, None, None, false, false, (10.0, 1)).await, 1, "ZADD")?;
+    expect_eq(c.zunionstore(zset2, vec![zset, zset2], vec![2.0, 1.0], None).await, 3, "ZUNIONSTORE")?;
+    expect_eq(c.zscore(zset2, 1).await, 13.0, "ZSCORE after ZUNIONSTORE")?;
+    expect_eq(c.zpopmin(zset, Some(1)).await, vec![(1, 1.5)], "ZPOPMIN")?;
 
-    same(c.rpush(list, vec![2, 3, 4]).await, 3, "RPUSH")?;
-    same(c.lpush(list, 1).await, 4, "LPUSH")?;
-    same(c.lrange(list, 0, -1).await, vec![1, 2, 3, 4], "LRANGE")?;
-    same(c.lindex(list, -1).await, 4, "LINDEX")?;
-    same(c.lpos(list, 3, None, None, None).await, Some(2), "LPOS")?;
-    same(c.lpop(list, Some(2)).await, vec![1, 2], "LPOP with a count")?;
-    same(c.rpush(list, vec![5, 6]).await, 4, "RPUSH")?;
-    same(c.rpop(list, None).await, 6, "RPOP")?;
-    same(c.ltrim(list, 1, -1).await, (), "LTRIM")?;
-    same(c.lmove(list, list2, LMoveDirection::Left, LMoveDirection::Right).await, 4, "LMOVE")?;
-    same(c.llen(list).await, 1, "LLEN")?;
+    expect_eq(c.rpush(list, vec![2, 3, 4]).await, 3, "RPUSH")?;
+    expect_eq(c.lpush(list, 1).await, 4, "LPUSH")?;
+    expect_eq(c.lrange(list, 0, -1).await, vec![1, 2, 3, 4], "LRANGE")?;
+    expect_eq(c.lindex(list, -1).await, 4, "LINDEX")?;
+    expect_eq(c.lpos(list, 3, None, None, None).await, Some(2), "LPOS")?;
+    expect_eq(c.lpop(list, Some(2)).await, vec![1, 2], "LPOP with a count")?;
+    expect_eq(c.rpush(list, vec![5, 6]).await, 4, "RPUSH")?;
+    expect_eq(c.rpop(list, None).await, 6, "RPOP")?;
+    expect_eq(c.ltrim(list, 1, -1).await, (), "LTRIM")?;
+    expect_eq(c.lmove(list, list2, LMoveDirection::Left, LMoveDirection::Right).await, 4, "LMOVE")?;
+    expect_eq(c.llen(list).await, 1, "LLEN")?;
 
     for (key, kind) in [(hash, "hash"), (set, "set"), (zset, "zset"), (list, "list")] {
-        same(c.r#type(key).await, kind.to_owned(), "TYPE")?;
+        expect_eq(c.r#type(key).await, kind.to_owned(), "TYPE")?;
     }
-    same(c.expire(hash, 100, None).await, true, "EXPIRE")?;
-    same(c.ttl(hash).await.map(|ttl: i32| (98..=100).contains(&ttl)), true, "TTL")?;
+    expect_eq(c.expire(hash, 100, None).await, true, "EXPIRE")?;
+    expect_eq(c.ttl(hash).await.map(|ttl: i32| (98..=100).contains(&ttl)), true, "TTL")?;
     wrong_type(c.get(hash).await)?;
-    same(c.rpop(list, None).await, 5, "RPOP of the last element")?;
-    same(c.exists(list).await, false, "EXISTS of an emptied list")?;
-    same(c.del(all.to_vec()).await, 6, "DEL")
+    expect_eq(c.rpop(list, None).await, 5, "RPOP of the last element")?;
+    expect_eq(c.exists(list).await, false, "EXISTS of an emptied list")?;
+    expect_eq(c.del(all.to_vec()).await, 6, "DEL")
 }

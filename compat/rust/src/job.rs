@@ -1,13 +1,13 @@
-//! The command line of a runner, and the lines it prints.
+//! The runner's command line and its JSON output.
 
 use std::time::Duration;
 
 const DETAIL_CHARS_MAX: usize = 500;
 
-/// What the orchestrator asks of one runner.
+/// The work that `compat/run.py` assigns to one runner process.
 #[derive(Clone, Debug, Default)]
 pub struct Job {
-    /// The client's name in the matrix.
+    /// The client's name in `compat/harness/matrix.py`.
     pub client: String,
     /// The node to connect to, `host:port`.
     pub entry: String,
@@ -15,16 +15,16 @@ pub struct Job {
     pub nodes: Vec<String>,
     /// The cases to run, in order.
     pub cases: Vec<String>,
-    /// What every key of this run begins with.
+    /// The prefix of every key in this run.
     pub prefix: String,
     /// How many keys and commands the large cases use.
     pub many: usize,
-    /// Whether the servers belong to this run, so that a database may be flushed.
+    /// Whether the servers were started for this run, so that a database may be flushed.
     pub flush: bool,
 }
 
 impl Job {
-    /// Parses `--name value` pairs and `--flush`; names it does not use are for runners of other clients.
+    /// Parses `--name value` pairs and `--flush`. Ignores the options that only other runners use.
     pub fn from_arguments(mut arguments: impl Iterator<Item = String>) -> Job {
         let mut job = Job { many: 10_000, ..Job::default() };
         let list = |value: String| value.split(',').map(str::to_owned).collect();
@@ -40,43 +40,43 @@ impl Job {
                 "--nodes" => job.nodes = list(value),
                 "--cases" => job.cases = list(value),
                 "--prefix" => job.prefix = value,
-                "--many" => job.many = value.parse().expect("--many is a number"),
+                "--many" => job.many = value.parse().expect("--many must be a number"),
                 _ => {}
             }
         }
         job
     }
 
-    /// A key of this run and case; one case's keys share a hash tag, so that cluster drivers take them.
+    /// Builds a key name. The keys of a case share a hash tag, so cluster drivers accept them in one command.
     pub fn key(&self, case: &str, name: impl std::fmt::Display) -> String {
         format!("{{{}:{case}}}:{name}", self.prefix)
     }
 
-    /// Like `key`, but without a tag: such keys lie in different slots.
+    /// Like `key`, but without a hash tag, so the keys are spread over the slots.
     pub fn spread(&self, case: &str, name: impl std::fmt::Display) -> String {
         format!("{}:{case}:{name}", self.prefix)
     }
 
-    /// Prints the JSON line of a case.
-    pub fn report(&self, case: &str, result: Result<(), String>, took: Duration) {
+    /// Prints the result of a case as one line of JSON.
+    pub fn report(&self, case: &str, result: Result<(), String>, elapsed: Duration) {
         let ok = result.is_ok();
         let detail: String = result.err().unwrap_or_default().chars().take(DETAIL_CHARS_MAX).collect();
         println!(
             r#"{{"client": "{}", "case": "{case}", "ok": {ok}, "detail": "{}", "ms": {}}}"#,
             self.client,
             escape(&detail),
-            took.as_millis()
+            elapsed.as_millis()
         );
     }
 }
 
-/// `host:port` as its two parts.
+/// Splits `host:port` into host and port.
 pub fn split(address: &str) -> (&str, u16) {
-    let (host, port) = address.rsplit_once(':').expect("an address is host:port");
-    (host, port.parse().expect("a port is a number"))
+    let (host, port) = address.rsplit_once(':').expect("an address must be host:port");
+    (host, port.parse().expect("a port must be a number"))
 }
 
-/// Text inside a JSON string.
+/// Escapes `text` for use in a JSON string.
 fn escape(text: &str) -> String {
     text.chars()
         .flat_map(|c| match c {

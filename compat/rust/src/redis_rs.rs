@@ -1,4 +1,4 @@
-//! redis-rs: blocking, async (through its reconnecting `ConnectionManager`), and both cluster drivers.
+//! Adapters for redis-rs: blocking, async (through its reconnecting `ConnectionManager`), and both cluster drivers.
 
 use std::time::Duration;
 
@@ -9,48 +9,48 @@ use redis::cluster_routing::{RoutingInfo, SingleNodeRoutingInfo};
 use redis::{AsyncCommands, Client, Cmd, Commands, Connection, ConnectionLike, ExistenceCheck, Pipeline};
 use redis::{RedisError, RedisResult, SetExpiry, Value, pipe};
 
+use crate::adapter::{Adapter, Condition, Expiry, Reply, ReplyResult, SetOptions};
 use crate::collections;
-use crate::face::{Answer, Expiry, Face, Reply, SetOptions, When};
 use crate::job::{Job, split};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The commands that are written alike for each connection type: the blocking ones have no `.await`.
+/// Implements the methods that all connection types share. `$wait` is `.await`, or empty for a blocking one.
 macro_rules! shared_commands {
     ($collections:ident; $($wait:tt)*) => {
-        async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> Answer {
+        async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult {
             let reply: RedisResult<Value> = self.connection.set_options(key, value, native(options)) $($wait)*;
-            answer(reply)
+            convert_result(reply)
         }
 
-        async fn get(&mut self, key: &[u8]) -> Answer {
+        async fn get(&mut self, key: &[u8]) -> ReplyResult {
             let reply: RedisResult<Value> = self.connection.get(key) $($wait)*;
-            answer(reply)
+            convert_result(reply)
         }
 
-        async fn mset(&mut self, pairs: &[(String, String)]) -> Answer {
+        async fn mset(&mut self, pairs: &[(String, String)]) -> ReplyResult {
             let reply: RedisResult<Value> = self.connection.mset(pairs) $($wait)*;
-            answer(reply)
+            convert_result(reply)
         }
 
-        async fn mget(&mut self, keys: &[String]) -> Answer {
+        async fn mget(&mut self, keys: &[String]) -> ReplyResult {
             let reply: RedisResult<Value> = self.connection.mget(keys) $($wait)*;
-            answer(reply)
+            convert_result(reply)
         }
 
-        async fn del(&mut self, keys: &[String]) -> Answer {
+        async fn del(&mut self, keys: &[String]) -> ReplyResult {
             let reply: RedisResult<i64> = self.connection.del(keys) $($wait)*;
-            answer(reply.map(Value::Int))
+            convert_result(reply.map(Value::Int))
         }
 
-        async fn exists(&mut self, keys: &[String]) -> Answer {
+        async fn exists(&mut self, keys: &[String]) -> ReplyResult {
             let reply: RedisResult<i64> = self.connection.exists(keys) $($wait)*;
-            answer(reply.map(Value::Int))
+            convert_result(reply.map(Value::Int))
         }
 
-        async fn incr(&mut self, key: &str) -> Answer {
+        async fn incr(&mut self, key: &str) -> ReplyResult {
             let reply: RedisResult<i64> = self.connection.incr(key, 1) $($wait)*;
-            answer(reply.map(Value::Int))
+            convert_result(reply.map(Value::Int))
         }
 
         async fn collections(&mut self, job: &Job) -> Result<(), String> {
@@ -65,7 +65,7 @@ pub struct Blocking {
     connection: Connection,
 }
 
-impl Face for Blocking {
+impl Adapter for Blocking {
     const CLUSTER: bool = false;
 
     shared_commands!(blocking;);
@@ -76,16 +76,17 @@ impl Face for Blocking {
         Ok(Blocking { client, connection })
     }
 
-    async fn call(&mut self, words: &[&[u8]]) -> Answer {
+    async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
         if !self.connection.is_open() {
-            self.connection = connect(&self.client)?; // what a pool does: this connection never comes back
+            // A blocking connection does not reconnect by itself, so replace it, as a pool would.
+            self.connection = connect(&self.client)?;
         }
-        answer(command(words).query(&mut self.connection))
+        convert_result(command(args).query(&mut self.connection))
     }
 
-    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<Answer>, String> {
+    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
         let replies: Vec<RedisResult<Value>> = queue(&commands).query(&mut self.connection).map_err(text)?;
-        Ok(replies.into_iter().map(answer).collect())
+        Ok(replies.into_iter().map(convert_result).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
@@ -94,8 +95,8 @@ impl Face for Blocking {
         keys.collect::<RedisResult<Vec<String>>>().map_err(text)
     }
 
-    async fn own(&mut self, words: &[&str]) -> Answer {
-        self.call(&bytes(words)).await
+    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
+        self.call(&bytes(args)).await
     }
 }
 
@@ -110,10 +111,10 @@ pub struct Async {
     connection: ConnectionManager,
 }
 
-impl Face for Async {
+impl Adapter for Async {
     const CLUSTER: bool = false;
 
-    shared_commands!(waiting; .await);
+    shared_commands!(asynchronous; .await);
 
     async fn open(_: &Job, address: &str, db: u8) -> Result<Self, String> {
         let client = Client::open(format!("redis://{address}/{db}")).map_err(text)?;
@@ -125,14 +126,14 @@ impl Face for Async {
         Ok(Async { connection })
     }
 
-    async fn call(&mut self, words: &[&[u8]]) -> Answer {
-        answer(command(words).query_async(&mut self.connection).await)
+    async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
+        convert_result(command(args).query_async(&mut self.connection).await)
     }
 
-    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<Answer>, String> {
+    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
         let queue = queue(&commands);
         let replies: Vec<RedisResult<Value>> = queue.query_async(&mut self.connection).await.map_err(text)?;
-        Ok(replies.into_iter().map(answer).collect())
+        Ok(replies.into_iter().map(convert_result).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
@@ -145,8 +146,8 @@ impl Face for Async {
         Ok(found)
     }
 
-    async fn own(&mut self, words: &[&str]) -> Answer {
-        self.call(&bytes(words)).await
+    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
+        self.call(&bytes(args)).await
     }
 }
 
@@ -157,9 +158,9 @@ pub struct Cluster {
     connection: ClusterConnection,
 }
 
-impl Face for Cluster {
+impl Adapter for Cluster {
     const CLUSTER: bool = true;
-    const PIPELINE_TELLS_EACH_ERROR: bool = false;
+    const PIPELINE_REPORTS_EACH_ERROR: bool = false;
 
     shared_commands!(blocking;);
 
@@ -169,17 +170,17 @@ impl Face for Cluster {
         Ok(Cluster { nodes: job.nodes.clone(), entry: job.entry.clone(), connection })
     }
 
-    async fn call(&mut self, words: &[&[u8]]) -> Answer {
-        answer(command(words).query(&mut self.connection))
+    async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
+        convert_result(command(args).query(&mut self.connection))
     }
 
-    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<Answer>, String> {
+    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
         let mut queue = cluster_pipe();
-        for words in &commands {
-            queue.cmd(&words[0]).arg(&words[1..]);
+        for args in &commands {
+            queue.cmd(&args[0]).arg(&args[1..]);
         }
         let replies: Vec<Value> = queue.query(&mut self.connection).map_err(text)?;
-        Ok(replies.into_iter().map(plain).collect())
+        Ok(replies.into_iter().map(to_reply).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
@@ -187,8 +188,8 @@ impl Face for Cluster {
         for node in self.nodes.clone() {
             let mut cursor = "0".to_owned();
             loop {
-                let page = self.connection.route_command(&scan_page(&cursor, pattern), routed(&node));
-                cursor = take_page(answer(page)?, &mut found)?;
+                let page = self.connection.route_command(&scan_page(&cursor, pattern), route_to(&node));
+                cursor = take_page(convert_result(page)?, &mut found)?;
                 if cursor == "0" {
                     break;
                 }
@@ -197,8 +198,8 @@ impl Face for Cluster {
         Ok(found)
     }
 
-    async fn own(&mut self, words: &[&str]) -> Answer {
-        answer(self.connection.route_command(&command(&bytes(words)), routed(&self.entry)))
+    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
+        convert_result(self.connection.route_command(&command(&bytes(args)), route_to(&self.entry)))
     }
 }
 
@@ -209,25 +210,25 @@ pub struct ClusterAsync {
     connection: AsyncClusterConnection,
 }
 
-impl Face for ClusterAsync {
+impl Adapter for ClusterAsync {
     const CLUSTER: bool = true;
-    const PIPELINE_OF_ONE_SLOT: bool = true;
+    const PIPELINE_NEEDS_ONE_SLOT: bool = true;
 
-    shared_commands!(waiting; .await);
+    shared_commands!(asynchronous; .await);
 
     async fn open(job: &Job, address: &str, _: u8) -> Result<Self, String> {
         let connection = cluster_client(address)?.get_async_connection().await.map_err(text)?;
         Ok(ClusterAsync { nodes: job.nodes.clone(), entry: job.entry.clone(), connection })
     }
 
-    async fn call(&mut self, words: &[&[u8]]) -> Answer {
-        answer(command(words).query_async(&mut self.connection).await)
+    async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
+        convert_result(command(args).query_async(&mut self.connection).await)
     }
 
-    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<Answer>, String> {
+    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
         let queue = queue(&commands);
         let replies: Vec<RedisResult<Value>> = queue.query_async(&mut self.connection).await.map_err(text)?;
-        Ok(replies.into_iter().map(answer).collect())
+        Ok(replies.into_iter().map(convert_result).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
@@ -235,8 +236,8 @@ impl Face for ClusterAsync {
         for node in self.nodes.clone() {
             let mut cursor = "0".to_owned();
             loop {
-                let page = self.connection.route_command(scan_page(&cursor, pattern), routed(&node)).await;
-                cursor = take_page(answer(page)?, &mut found)?;
+                let page = self.connection.route_command(scan_page(&cursor, pattern), route_to(&node)).await;
+                cursor = take_page(convert_result(page)?, &mut found)?;
                 if cursor == "0" {
                     break;
                 }
@@ -245,8 +246,8 @@ impl Face for ClusterAsync {
         Ok(found)
     }
 
-    async fn own(&mut self, words: &[&str]) -> Answer {
-        answer(self.connection.route_command(command(&bytes(words)), routed(&self.entry)).await)
+    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
+        convert_result(self.connection.route_command(command(&bytes(args)), route_to(&self.entry)).await)
     }
 }
 
@@ -255,7 +256,7 @@ fn cluster_client(address: &str) -> Result<ClusterClient, String> {
     builder.connection_timeout(TIMEOUT).response_timeout(TIMEOUT).build().map_err(text)
 }
 
-fn routed(address: &str) -> RoutingInfo {
+fn route_to(address: &str) -> RoutingInfo {
     let (host, port) = split(address);
     RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host: host.to_owned(), port })
 }
@@ -266,9 +267,9 @@ fn scan_page(cursor: &str, pattern: &str) -> Cmd {
 
 /// Adds the keys of a SCAN reply to `found` and returns the next cursor.
 fn take_page(reply: Reply, found: &mut Vec<String>) -> Result<String, String> {
-    let Reply::List(parts) = reply else { return Err(format!("not a reply of SCAN: {reply:?}")) };
+    let Reply::List(parts) = reply else { return Err(format!("not a SCAN reply: {reply:?}")) };
     let [Reply::Text(cursor), Reply::List(keys)] = parts.as_slice() else {
-        return Err(format!("not a reply of SCAN: {parts:?}"));
+        return Err(format!("not a SCAN reply: {parts:?}"));
     };
     for key in keys {
         let Reply::Text(key) = key else { return Err(format!("not a key: {key:?}")) };
@@ -277,33 +278,33 @@ fn take_page(reply: Reply, found: &mut Vec<String>) -> Result<String, String> {
     Ok(String::from_utf8_lossy(cursor).into_owned())
 }
 
-fn command(words: &[&[u8]]) -> Cmd {
+fn command(args: &[&[u8]]) -> Cmd {
     let mut command = Cmd::new();
-    for word in words {
-        command.arg(word);
+    for arg in args {
+        command.arg(arg);
     }
     command
 }
 
 fn queue(commands: &[Vec<String>]) -> Pipeline {
     let mut queue = pipe();
-    for words in commands {
-        queue.cmd(&words[0]).arg(&words[1..]);
+    for args in commands {
+        queue.cmd(&args[0]).arg(&args[1..]);
     }
     queue.ignore_errors();
     queue
 }
 
-fn bytes<'a>(words: &[&'a str]) -> Vec<&'a [u8]> {
-    words.iter().map(|word| word.as_bytes()).collect()
+fn bytes<'a>(args: &[&'a str]) -> Vec<&'a [u8]> {
+    args.iter().map(|arg| arg.as_bytes()).collect()
 }
 
 fn native(options: SetOptions) -> redis::SetOptions {
     let mut native = redis::SetOptions::default().get(options.get);
-    if let Some(when) = options.when {
-        native = native.conditional_set(match when {
-            When::Nx => ExistenceCheck::NX,
-            When::Xx => ExistenceCheck::XX,
+    if let Some(condition) = options.condition {
+        native = native.conditional_set(match condition {
+            Condition::Nx => ExistenceCheck::NX,
+            Condition::Xx => ExistenceCheck::XX,
         });
     }
     if let Some(expiry) = options.expiry {
@@ -318,20 +319,20 @@ fn native(options: SetOptions) -> redis::SetOptions {
     native
 }
 
-fn answer(reply: RedisResult<Value>) -> Answer {
-    reply.map_err(text).and_then(plain)
+fn convert_result(reply: RedisResult<Value>) -> ReplyResult {
+    reply.map_err(text).and_then(to_reply)
 }
 
-fn plain(value: Value) -> Answer {
+fn to_reply(value: Value) -> ReplyResult {
     Ok(match value {
         Value::Nil => Reply::Nil,
         Value::Int(n) => Reply::Int(n),
-        Value::Boolean(yes) => Reply::Int(i64::from(yes)),
+        Value::Boolean(value) => Reply::Int(i64::from(value)),
         Value::Okay => Reply::ok(),
         Value::BulkString(bytes) => Reply::Text(bytes),
         Value::SimpleString(text) | Value::VerbatimString { text, .. } => Reply::text(text),
         Value::Array(values) | Value::Set(values) => {
-            Reply::List(values.into_iter().map(plain).collect::<Result<_, _>>()?)
+            Reply::List(values.into_iter().map(to_reply).collect::<Result<_, _>>()?)
         }
         Value::ServerError(error) => return Err(text(error.into())),
         other => return Err(format!("an unexpected kind of reply: {other:?}")),

@@ -1,4 +1,4 @@
-//! The shared workload (`compat/README.md` lists the cases), written once over [`Face`].
+//! The shared workload (`compat/README.md` lists the cases), generic over [`Adapter`].
 
 mod keys;
 mod values;
@@ -6,24 +6,24 @@ mod wire;
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::face::{Answer, Face, Reply};
+use crate::adapter::{Adapter, Reply, ReplyResult};
 use crate::job::Job;
 
 const CASE_SECONDS: u64 = 40;
 
-/// What a case returns: the text says what was expected and what came.
-type Done = Result<(), String>;
+/// The result of a case. An error describes the expected and the actual reply.
+type CaseResult = Result<(), String>;
 
-/// Calls a command given as words.
+/// Sends a raw command, given as its name and arguments.
 macro_rules! call {
-    ($client:expr, $($word:expr),+ $(,)?) => {
-        $client.call(&[$(AsRef::<[u8]>::as_ref(&$word)),+]).await
+    ($client:expr, $($arg:expr),+ $(,)?) => {
+        $client.call(&[$(AsRef::<[u8]>::as_ref(&$arg)),+]).await
     };
 }
 use call;
 
 /// Runs the job's cases with the client `F`, one connection each, and prints a line for each.
-pub async fn run<F: Face>(job: &Job) {
+pub async fn run<F: Adapter>(job: &Job) {
     for case in &job.cases {
         let started = Instant::now();
         let limit = Duration::from_secs(CASE_SECONDS);
@@ -33,7 +33,7 @@ pub async fn run<F: Face>(job: &Job) {
     }
 }
 
-async fn run_case<F: Face>(job: &Job, case: &str) -> Done {
+async fn run_case<F: Adapter>(job: &Job, case: &str) -> CaseResult {
     let mut c = F::open(job, &job.entry, 0).await?;
     let result = match case {
         "connect" => wire::connect(&mut c, job).await,
@@ -62,37 +62,37 @@ async fn run_case<F: Face>(job: &Job, case: &str) -> Done {
     result
 }
 
-/// Fails unless the answer is this reply.
-fn want(answer: Answer, expected: impl Into<Expected>, what: &str) -> Done {
-    let (answer, expected) = (answer.map_err(|error| format!("{what}: {error}"))?, expected.into().0);
-    if answer == expected {
+/// Fails unless the reply equals `expected`.
+fn expect_eq(reply: ReplyResult, expected: impl Into<Expected>, label: &str) -> CaseResult {
+    let (reply, expected) = (reply.map_err(|error| format!("{label}: {error}"))?, expected.into().0);
+    if reply == expected {
         return Ok(());
     }
-    Err(format!("{what}: expected {}, got {}", short(&expected), short(&answer)))
+    Err(format!("{label}: expected {}, got {}", short(&expected), short(&reply)))
 }
 
-/// Fails unless the answer is an integer of this range.
-fn within(answer: Answer, low: i64, high: i64, what: &str) -> Done {
-    match answer {
+/// Fails unless the reply is an integer in `low..=high`.
+fn expect_range(reply: ReplyResult, low: i64, high: i64, label: &str) -> CaseResult {
+    match reply {
         Ok(Reply::Int(n)) if (low..=high).contains(&n) => Ok(()),
-        other => Err(format!("{what}: expected {low}..{high}, got {other:?}")),
+        other => Err(format!("{label}: expected {low}..{high}, got {other:?}")),
     }
 }
 
-/// Fails unless the answer is an error with this text.
-fn refused(answer: Answer, part: &str) -> Done {
-    match answer {
+/// Fails unless the reply is an error that contains `part`.
+fn expect_error(reply: ReplyResult, part: &str) -> CaseResult {
+    match reply {
         Err(error) if error.contains(part) => Ok(()),
         other => Err(format!("expected an error {part:?}, got {other:?}")),
     }
 }
 
-/// Fails with `what` unless `holds`.
-fn ensure(holds: bool, what: impl Into<String>) -> Done {
-    if holds { Ok(()) } else { Err(what.into()) }
+/// Fails with the message `label` unless `condition` is true.
+fn ensure(condition: bool, label: impl Into<String>) -> CaseResult {
+    if condition { Ok(()) } else { Err(label.into()) }
 }
 
-/// A reply that a test expects, made from a literal.
+/// A reply that a test expects, converted from a literal.
 struct Expected(Reply);
 
 impl From<i64> for Expected {
@@ -129,6 +129,6 @@ fn short(reply: &Reply) -> String {
 
 /// Seconds since 1970.
 fn unix_seconds() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970");
-    i64::try_from(since.as_secs()).expect("seconds fit")
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is before 1970");
+    i64::try_from(since.as_secs()).expect("the Unix time overflows i64")
 }

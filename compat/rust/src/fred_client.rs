@@ -1,4 +1,4 @@
-//! fred: RESP2, RESP3, and its cluster driver.
+//! Adapters for fred: RESP2, RESP3, and its cluster driver.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use fred::types::scan::Scanner;
 use fred::types::{Builder, ClusterHash, CustomCommand, Expiration, Key, RespVersion, Value};
 use futures_util::{Stream, StreamExt};
 
+use crate::adapter::{Adapter, Condition, Expiry, Reply, ReplyResult, SetOptions};
 use crate::collections;
-use crate::face::{Answer, Expiry, Face, Reply, SetOptions, When};
 use crate::job::{Job, split};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SCAN_COUNT: u32 = 1000;
 
-/// A connected client; the type parameter of the public names says which kind.
+/// A connected client. The const parameters select the mode: see the aliases below.
 pub struct Fred<const CLUSTER: bool, const RESP3: bool> {
     client: Client,
     entry: String,
@@ -26,12 +26,12 @@ pub struct Fred<const CLUSTER: bool, const RESP3: bool> {
 
 /// One server, RESP2 (fred's default).
 pub type Resp2 = Fred<false, false>;
-/// One server, RESP3: fred asks for it with an inline `HELLO 3`.
+/// One server, RESP3: fred requests it with an inline `HELLO 3`.
 pub type Resp3 = Fred<false, true>;
 /// The cluster driver.
 pub type Cluster = Fred<true, false>;
 
-impl<const CLUSTER: bool, const RESP3: bool> Face for Fred<CLUSTER, RESP3> {
+impl<const CLUSTER: bool, const RESP3: bool> Adapter for Fred<CLUSTER, RESP3> {
     const CLUSTER: bool = CLUSTER;
 
     async fn open(job: &Job, address: &str, db: u8) -> Result<Self, String> {
@@ -54,57 +54,57 @@ impl<const CLUSTER: bool, const RESP3: bool> Face for Fred<CLUSTER, RESP3> {
         Ok(Fred { client, entry: job.entry.clone() })
     }
 
-    async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> Answer {
+    async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult {
         let expiry = options.expiry.map(expiration);
-        let when = options.when.map(|when| match when {
-            When::Nx => fred::types::SetOptions::NX,
-            When::Xx => fred::types::SetOptions::XX,
+        let condition = options.condition.map(|condition| match condition {
+            Condition::Nx => fred::types::SetOptions::NX,
+            Condition::Xx => fred::types::SetOptions::XX,
         });
-        plain(self.client.set(key, value, expiry, when, options.get).await)
+        to_reply(self.client.set(key, value, expiry, condition, options.get).await)
     }
 
-    async fn get(&mut self, key: &[u8]) -> Answer {
-        plain(self.client.get(key).await)
+    async fn get(&mut self, key: &[u8]) -> ReplyResult {
+        to_reply(self.client.get(key).await)
     }
 
-    async fn mset(&mut self, pairs: &[(String, String)]) -> Answer {
+    async fn mset(&mut self, pairs: &[(String, String)]) -> ReplyResult {
         let map: HashMap<String, String> = pairs.iter().cloned().collect();
         self.client.mset(map).await.map(|()| Reply::ok()).map_err(text)
     }
 
-    async fn mget(&mut self, keys: &[String]) -> Answer {
-        plain(self.client.mget(keys.to_vec()).await)
+    async fn mget(&mut self, keys: &[String]) -> ReplyResult {
+        to_reply(self.client.mget(keys.to_vec()).await)
     }
 
-    async fn del(&mut self, keys: &[String]) -> Answer {
-        plain(self.client.del(keys.to_vec()).await)
+    async fn del(&mut self, keys: &[String]) -> ReplyResult {
+        to_reply(self.client.del(keys.to_vec()).await)
     }
 
-    async fn exists(&mut self, keys: &[String]) -> Answer {
-        plain(self.client.exists(keys.to_vec()).await)
+    async fn exists(&mut self, keys: &[String]) -> ReplyResult {
+        to_reply(self.client.exists(keys.to_vec()).await)
     }
 
-    async fn incr(&mut self, key: &str) -> Answer {
-        plain(self.client.incr(key).await)
+    async fn incr(&mut self, key: &str) -> ReplyResult {
+        to_reply(self.client.incr(key).await)
     }
 
     async fn collections(&mut self, job: &Job) -> Result<(), String> {
         collections::fred(&self.client, job).await
     }
 
-    async fn call(&mut self, words: &[&[u8]]) -> Answer {
-        let (name, arguments) = custom(words);
-        plain(self.client.custom(name, arguments).await)
+    async fn call(&mut self, args: &[&[u8]]) -> ReplyResult {
+        let (name, arguments) = custom(args);
+        to_reply(self.client.custom(name, arguments).await)
     }
 
-    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<Answer>, String> {
+    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String> {
         let queue = self.client.pipeline();
-        for words in &commands {
-            let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-            let (name, arguments) = custom(&words);
+        for args in &commands {
+            let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+            let (name, arguments) = custom(&args);
             queue.custom::<Value, _>(name, arguments).await.map_err(text)?;
         }
-        Ok(queue.try_all::<Value>().await.into_iter().map(plain).collect())
+        Ok(queue.try_all::<Value>().await.into_iter().map(to_reply).collect())
     }
 
     async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String> {
@@ -115,22 +115,22 @@ impl<const CLUSTER: bool, const RESP3: bool> Face for Fred<CLUSTER, RESP3> {
         }
     }
 
-    async fn own(&mut self, words: &[&str]) -> Answer {
-        let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        let (name, arguments) = custom(&words);
+    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult {
+        let args: Vec<&[u8]> = args.iter().map(|arg| arg.as_bytes()).collect();
+        let (name, arguments) = custom(&args);
         if !CLUSTER {
-            return plain(self.client.custom(name, arguments).await);
+            return to_reply(self.client.custom(name, arguments).await);
         }
         let (host, port) = split(&self.entry);
-        plain(self.client.with_cluster_node(Server::new(host, port)).custom(name, arguments).await)
+        to_reply(self.client.with_cluster_node(Server::new(host, port)).custom(name, arguments).await)
     }
 
     async fn close(self) {
-        let _ = self.client.quit().await; // the case is over; a connection already gone is closed too
+        let _ = self.client.quit().await; // an error means that the connection is already closed
     }
 }
 
-/// The keys of every page.
+/// Collects the keys of all SCAN pages.
 async fn collect<S: Scanner>(pages: impl Stream<Item = Result<S, Error>>) -> Result<Vec<String>, String>
 where
     S::Page: IntoIterator<Item = Key>,
@@ -147,14 +147,14 @@ where
     Ok(found)
 }
 
-fn custom(words: &[&[u8]]) -> (CustomCommand, Vec<Value>) {
-    let name = String::from_utf8_lossy(words[0]).into_owned();
-    let arguments = words[1..].iter().map(|word| Value::Bytes(word.to_vec().into())).collect();
+fn custom(args: &[&[u8]]) -> (CustomCommand, Vec<Value>) {
+    let name = String::from_utf8_lossy(args[0]).into_owned();
+    let arguments = args[1..].iter().map(|arg| Value::Bytes(arg.to_vec().into())).collect();
     (CustomCommand::new(name, ClusterHash::FirstKey, false), arguments)
 }
 
 fn expiration(expiry: Expiry) -> Expiration {
-    let signed = |n: u64| i64::try_from(n).expect("times of the workload fit");
+    let signed = |n: u64| i64::try_from(n).expect("the expiry overflows i64");
     match expiry {
         Expiry::Ex(n) => Expiration::EX(signed(n)),
         Expiry::Px(n) => Expiration::PX(signed(n)),
@@ -164,15 +164,15 @@ fn expiration(expiry: Expiry) -> Expiration {
     }
 }
 
-fn plain(value: Result<Value, Error>) -> Answer {
+fn to_reply(value: Result<Value, Error>) -> ReplyResult {
     Ok(match value.map_err(text)? {
         Value::Null => Reply::Nil,
         Value::Integer(n) => Reply::Int(n),
-        Value::Boolean(yes) => Reply::Int(i64::from(yes)),
+        Value::Boolean(value) => Reply::Int(i64::from(value)),
         Value::String(text) => Reply::text(text.as_bytes()),
         Value::Bytes(bytes) => Reply::text(bytes),
         Value::Array(values) => {
-            Reply::List(values.into_iter().map(|each| plain(Ok(each))).collect::<Result<_, _>>()?)
+            Reply::List(values.into_iter().map(|item| to_reply(Ok(item))).collect::<Result<_, _>>()?)
         }
         other => return Err(format!("an unexpected kind of reply: {other:?}")),
     })

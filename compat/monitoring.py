@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Looks at a cluster under load as an operator does: the page in Chromium, `gyre top`, and contrib/ with Prometheus."""
+"""Tests the monitoring tools on a cluster under load: the web page in Chromium, `gyre top`, and contrib/ with Prometheus."""
 
 import argparse
 import contextlib
@@ -34,8 +34,8 @@ WAIT_SECONDS = 90
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
-class Watched(GyreCluster):
-    """Nodes with HTTP ports of their own. One that joins takes its time."""
+class MonitoredCluster(GyreCluster):
+    """A cluster in which each node has an HTTP port. Streaming is throttled, so that a join lasts long enough to observe."""
 
     def __init__(self, binary):
         super().__init__(binary)
@@ -44,38 +44,38 @@ class Watched(GyreCluster):
     def start(self, index):
         [port] = free_ports(1)
         self.http[index] = f"127.0.0.1:{port}"
-        self.extra = ["--http-port", str(port), "--streaming-rate", "100"]
+        self.extra_flags = ["--http-port", str(port), "--streaming-rate", "100"]
         super().start(index)
 
-    def call(self, index, *words):
-        """What node `index` answers."""
+    def call(self, index, *args):
+        """Sends a command to node `index`, and returns the reply."""
         with Resp(self.addresses[index], WAIT_SECONDS) as node:
-            return node.call(*words)
+            return node.call(*args)
 
 
 def main():
-    """Runs all checks; the first that fails raises."""
+    """Runs all checks, and raises an exception at the first failure."""
     parser = argparse.ArgumentParser(description=__doc__)
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--screenshots", metavar="DIRECTORY", help="where to put those of docs/watching.md")
+    parser.add_argument("--screenshots", metavar="DIRECTORY", help="save the screenshots for docs/watching.md")
     options = parser.parse_args()
     expect.set_options(timeout=WAIT_SECONDS * 1000)
-    with Watched(options.binary) as cluster, sync_playwright() as playwright:
+    with MonitoredCluster(options.binary) as cluster, sync_playwright() as playwright:
         for batch in range(10):
-            cluster.call(1, "MSET", *(f"item:{batch}:{word}" for word in range(1000)))
+            cluster.call(1, "MSET", *(f"item:{batch}:{number}" for number in range(1000)))
         for address in cluster.addresses:
-            threading.Thread(target=shop, args=(address,), daemon=True).start()
+            threading.Thread(target=generate_load, args=(address,), daemon=True).start()
         check_contrib(cluster)
         check_top(cluster)
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         check_page(cluster, browser, options.screenshots)
         check_login(cluster, browser)
-    print("contrib/, gyre top and the page: ok")
+    print("contrib/, gyre top and the web page: ok")
 
 
-def shop(address):
-    """A client, until its node is gone."""
+def generate_load(address):
+    """Simulates the traffic of a web shop until the connection to the node is lost."""
     with contextlib.suppress(OSError), Resp(address, WAIT_SECONDS) as node:
         while True:
             user = int(random.paretovariate(1))
@@ -85,56 +85,56 @@ def shop(address):
 
 
 def check_contrib(cluster):
-    """promtool has nothing to say, and a real Prometheus has something to show in every panel."""
+    """promtool accepts the alerts and metrics, and a real Prometheus has data for every panel of the Grafana dashboard."""
     subprocess.run(["promtool", "check", "rules", "alerts.yml"], cwd=CONTRIB, check=True)
     subprocess.run(["promtool", "test", "rules", "alerts.test.yml"], cwd=CONTRIB, check=True)
     with urlopen(f"http://{cluster.http[1]}/metrics", timeout=WAIT_SECONDS) as metrics:
         subprocess.run(["promtool", "check", "metrics"], input=metrics.read(), check=True)
     with open(os.path.join(CONTRIB, "grafana.json")) as file:
         panels = json.load(file)["panels"]
-    home, address = os.path.join(cluster.directory, "prometheus"), f"127.0.0.1:{free_ports(1)[0]}"
+    data_dir, address = os.path.join(cluster.directory, "prometheus"), f"127.0.0.1:{free_ports(1)[0]}"
     job = {"job_name": "gyre", "scrape_interval": "2s", "static_configs": [{"targets": list(cluster.http.values())}]}
-    with open(f"{home}.yml", "w") as file:
+    with open(f"{data_dir}.yml", "w") as file:
         json.dump({"scrape_configs": [job]}, file)
 
     def has_data(target):
         query = target["expr"].replace("$job", "gyre").replace("$instance", ".*").replace("$__rate_interval", "1m")
         url = f"http://{address}/api/v1/query?{urlencode({'query': query})}"
-        with contextlib.suppress(OSError), urlopen(url, timeout=WAIT_SECONDS) as answer:
-            return json.load(answer)["data"]["result"]
+        with contextlib.suppress(OSError), urlopen(url, timeout=WAIT_SECONDS) as response:
+            return json.load(response)["data"]["result"]
 
-    flags = [f"--config.file={home}.yml", f"--storage.tsdb.path={home}", f"--web.listen-address={address}"]
-    prometheus = Process(["prometheus", *flags], f"{home}.log")
+    flags = [f"--config.file={data_dir}.yml", f"--storage.tsdb.path={data_dir}", f"--web.listen-address={address}"]
+    prometheus = Process(["prometheus", *flags], f"{data_dir}.log")
     try:
         for panel in panels:
             wait_until(f"{panel['title']} has data", lambda p=panel: all(map(has_data, p["targets"])), WAIT_SECONDS)
     finally:
-        prometheus.end()
+        prometheus.stop()
 
 
 def check_top(cluster):
-    """It shows all nodes and a hot key, and ends when it is told to."""
+    """`gyre top` shows all nodes and a hot key, and exits on `q`."""
     with Terminal([cluster.binary, "top", "--port", str(cluster.ports[0])]) as terminal:
         for text in [*sorted(cluster.addresses), "session:1"]:
-            terminal.until(text)
+            terminal.read_until(text)
         terminal.type("q")
         assert terminal.wait() == 0
 
 
 def check_page(cluster, browser, screenshots):
-    """It follows what happens, takes no key for markup, asks nobody else, and fits a phone."""
-    page, home = browser.new_page(viewport={"width": 1140, "height": 900}), f"http://{cluster.http[0]}/"
-    asked, errors = [], []
-    page.on("request", lambda request: asked.append(request.url))
+    """The web page updates live, escapes HTML in keys, makes no requests to other hosts, and fits a phone screen."""
+    page, base_url = browser.new_page(viewport={"width": 1140, "height": 900}), f"http://{cluster.http[0]}/"
+    requested_urls, errors = [], []
+    page.on("request", lambda request: requested_urls.append(request.url))
     page.on("console", lambda message: message.type == "error" and errors.append(message.text))
     page.on("pageerror", lambda error: errors.append(error.message))
-    page.goto(home)
+    page.goto(base_url)
     expect(page.locator("#nodes-up")).to_have_text("3 of 3 up")
     expect(page.locator("#commands")).to_contain_text("hset")
     expect(page.locator("#hot")).to_contain_text(MARKUP)
 
-    cluster.call(0, "ACL", "SETUSER", "watcher", "on", ">sees", "+gyre|overview")
-    cluster.add()
+    cluster.call(0, "ACL", "SETUSER", "watcher", "on", ">correct", "+gyre|overview")
+    cluster.add_node()
     expect(page.locator("#nodes")).to_contain_text(re.compile(r"joining \d\d"))
     expect(page.locator("#notes")).to_contain_text("fill")
     if screenshots:
@@ -156,7 +156,7 @@ def check_page(cluster, browser, screenshots):
         page.screenshot(path=os.path.join(screenshots, "phone.png"))
     too_wide = "all => all.filter(one => one.scrollWidth > one.clientWidth).map(one => one.innerText)"
     assert (found := page.locator("html, section").evaluate_all(too_wide)) == [], found
-    assert not errors and all(url.startswith(home) for url in asked), (errors, asked)
+    assert not errors and all(url.startswith(base_url) for url in requested_urls), (errors, requested_urls)
 
     cluster.kill(0)
     expect(page.locator("#reason")).to_contain_text("does not respond")
@@ -164,13 +164,13 @@ def check_page(cluster, browser, screenshots):
 
 
 def check_login(cluster, browser):
-    """The browser understands that it is to log in, and shows nothing to whoever cannot."""
+    """The browser is prompted to authenticate, and shows no data if the password is wrong."""
     cluster.call(1, "CONFIG", "SET", "requirepass", "secret")
-    for password, text in [("guesses", "wrong user name or password"), ("sees", cluster.addresses[1])]:
+    for password, text in [("incorrect", "wrong user name or password"), ("correct", cluster.addresses[1])]:
         page = browser.new_page(http_credentials={"username": "watcher", "password": password})
         page.goto(f"http://{cluster.http[1]}/")
         expect(page.locator("body")).to_contain_text(text)
-        expect(page.locator("main")).to_be_visible(visible=password == "sees")
+        expect(page.locator("main")).to_be_visible(visible=password == "correct")
         page.close()
 
 

@@ -1,4 +1,4 @@
-"""redis-py by TLS: one connection, a pool of threads, subscribers, and the cluster driver."""
+"""Tests redis-py over TLS: a single connection, a pool shared by threads, pub/sub and the cluster client. Run by tls.py."""
 
 import sys
 import threading
@@ -6,29 +6,29 @@ import threading
 import redis
 from redis.cluster import RedisCluster
 
-LONG = b"0123456789abcdef" * (1 << 20)
+LONG_VALUE = b"0123456789abcdef" * (1 << 20)
 
 
 def main(port, ca, certificate, key):
-    """Uses the nodes on `port` and the next two."""
+    """Runs all checks against the nodes on `port` and the next two ports."""
     tls = {"host": "127.0.0.1", "ssl": True, "ssl_ca_certs": ca}
     with_certificate = {**tls, "ssl_certfile": certificate, "ssl_keyfile": key}
     client = redis.Redis(port=port, **tls)
     other = redis.Redis(port=port + 1, **with_certificate)
-    client.set("long", LONG)
-    assert other.get("long") == LONG
+    client.set("long", LONG_VALUE)
+    assert other.get("long") == LONG_VALUE
     pipeline = client.pipeline(transaction=False)
     for number in range(10_000):
         pipeline.set(f"many:{number}", number)
     assert all(pipeline.execute())
-    count_together(other)
-    listen(client, other)
-    drive(port, with_certificate)
-    print("all is as it should be")
+    check_connection_pool(other)
+    check_pubsub(client, other)
+    check_cluster_client(port, with_certificate)
+    print("all checks passed")
 
 
-def count_together(client):
-    """Each thread takes connections of its own from the pool."""
+def check_connection_pool(client):
+    """Increments one counter from several threads, each of which takes its own connection from the pool."""
 
     def count():
         for _ in range(200):
@@ -42,8 +42,8 @@ def count_together(client):
     assert int(client.get("count")) == 1_600
 
 
-def listen(client, other):
-    """What one publishes at a node another hears at the next."""
+def check_pubsub(client, other):
+    """A message published on one node reaches a subscriber on another."""
     subscriber = other.pubsub(ignore_subscribe_messages=True)
     subscriber.subscribe("channel")
     while subscriber.get_message(timeout=1.0):
@@ -53,14 +53,14 @@ def listen(client, other):
     assert message and message["data"] == b"message", message
 
 
-def drive(port, tls):
-    """The cluster driver finds the ports for TLS, and reaches each node there."""
+def check_cluster_client(port, tls):
+    """The cluster client discovers the TLS ports, and reaches every node through them."""
     cluster = RedisCluster(port=port, **tls)
     ports = sorted(node.port for node in cluster.get_nodes())
     assert ports == [port, port + 1, port + 2], ports
     for number in range(300):
-        cluster.set(f"driven:{number}", number)
-    assert all(int(cluster.get(f"driven:{number}")) == number for number in range(300))
+        cluster.set(f"cluster:{number}", number)
+    assert all(int(cluster.get(f"cluster:{number}")) == number for number in range(300))
 
 
 if __name__ == "__main__":

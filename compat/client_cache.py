@@ -1,0 +1,139 @@
+#!/usr/bin/env python3
+"""Tests the client-side caches of redis-py and node-redis, which read through one node while a client writes through another.
+
+A cache must never return a value that is staler than `tracking-staleness-ms`, even while the third node is paused, or killed and
+restarted. Exits non-zero if one does, or if the caches do not reduce the number of reads that reach the server.
+"""
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+
+from harness import packages  # noqa: E402
+from harness.resp import Resp, RespError  # noqa: E402
+from harness.servers import GyreCluster  # noqa: E402
+
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+STALENESS_MS_MAX = 1_000
+TOLERANCE_MS = 50
+"""Tolerance for scheduling delays: the readers share two cores with the nodes, so they may process a message slightly late."""
+HEALTHY_SECONDS, PAUSED_SECONDS, KILLED_SECONDS = 3.0, 4.0, 3.0
+WRITE_INTERVAL_SECONDS = 0.02
+GETS_PER_WRITE_MAX = 8
+"""With caching, the two readers need one GET each per write. Without it they would send about a hundred. This is measured while all
+nodes are healthy, because a paused node invalidates all cache entries.
+"""
+
+
+class Writer(threading.Thread):
+    """Writes 0, 1, 2, … to one key, and records when each write was acknowledged, in milliseconds since the Unix epoch."""
+
+    def __init__(self, address):
+        super().__init__()
+        self.address, self.acked, self.should_stop = address, {}, False
+
+    def run(self):
+        """Writes until `should_stop` is set."""
+        number = 0
+        with Resp(self.address, 30.0) as node:
+            while not self.should_stop:
+                try:
+                    node.call("SET", "cache:busy", str(number))
+                    self.acked[number] = time.time() * 1000
+                except RespError:
+                    pass  # the outcome is unknown, so the write does not count as acknowledged
+                number += 1
+                time.sleep(WRITE_INTERVAL_SECONDS)
+
+
+def main():
+    """Runs both readers concurrently while the third node fails. Returns the exit status."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
+    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    binary = parser.parse_args().binary
+    commands = {
+        "redis-py": ([packages.python(), "-B", os.path.join(packages.COMPAT_DIR, "clients", "cache_redis_py.py")], {}),
+        "node-redis": (["node", os.path.join(packages.COMPAT_DIR, "node", "cache_node_redis.js")], {"NODE_PATH": packages.node_path()}),
+    }
+    with GyreCluster(binary) as gyre:
+        with Resp(gyre.addresses[0]) as node:
+            node.call("SET", "cache:quiet", "1")
+        writer = Writer(gyre.addresses[1])
+        writer.start()
+        readers = {name: start_reader(command, environment, gyre.addresses[0]) for name, (command, environment) in commands.items()}
+        try:
+            gets = measure_gets_per_write(gyre.addresses[0])
+            inject_faults(gyre)
+            outputs = {name: reader.communicate(input="", timeout=30)[0] for name, reader in readers.items()}
+        finally:
+            writer.should_stop = True
+            writer.join()
+            for reader in readers.values():
+                reader.kill()
+                reader.wait()
+    print(f"with all nodes healthy, the node received {gets:.1f} GETs per write")
+    failures = [reader_failed(name, output, writer.acked) for name, output in outputs.items()]
+    return 1 if sum(failures) or gets > GETS_PER_WRITE_MAX else 0
+
+
+def measure_gets_per_write(address):
+    """Lets both caches warm up, and then returns how many GETs the node at `address` receives per write."""
+
+    def calls(node, command):
+        return int(node.call("INFO", "commandstats").decode().split(f"cmdstat_{command}:calls=")[1].split(",")[0])
+
+    time.sleep(HEALTHY_SECONDS)
+    with Resp(address) as node:
+        before = calls(node, "get")
+        time.sleep(HEALTHY_SECONDS)
+        return (calls(node, "get") - before) / (HEALTHY_SECONDS / WRITE_INTERVAL_SECONDS)
+
+
+def inject_faults(gyre):
+    """Pauses and resumes the third node, and then kills and restarts it."""
+    third = gyre.processes[2].child
+    third.send_signal(signal.SIGSTOP)
+    time.sleep(PAUSED_SECONDS)
+    third.send_signal(signal.SIGCONT)
+    time.sleep(HEALTHY_SECONDS)
+    gyre.kill(2)
+    time.sleep(KILLED_SECONDS)
+    gyre.start(2)
+    gyre.wait_ready()
+    time.sleep(HEALTHY_SECONDS)
+
+
+def start_reader(command, environment, address):
+    """Starts a reader that connects to the node at `address`."""
+    return subprocess.Popen(
+        [*command, address], env={**os.environ, **environment}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
+
+
+def reader_failed(name, output, acked):
+    """Prints a reader's statistics. Returns true if it saw a value that was too stale, or read too little for a valid test."""
+    staleness_ms, quiet_reads, values = 0, 0, 0
+    numbers = sorted(acked)
+    for line in output.splitlines():
+        value, _, last_seen_ms = line.split()
+        if value == "quiet":
+            quiet_reads = int(line.split()[1])
+            continue
+        values += 1
+        newer = next((number for number in numbers if number > int(value)), None)
+        if newer is not None:
+            staleness_ms = max(staleness_ms, float(last_seen_ms) - acked[newer])
+    print(f"{name}: {values} values, stale for at most {staleness_ms:.0f} ms; {quiet_reads} reads of an unchanged key")
+    return staleness_ms > STALENESS_MS_MAX + TOLERANCE_MS or values < 100 or quiet_reads < 1_000
+
+
+if __name__ == "__main__":
+    sys.exit(main())

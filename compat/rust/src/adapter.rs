@@ -1,0 +1,105 @@
+//! A common interface to the client libraries, so that the workload is written only once.
+
+use crate::job::Job;
+
+/// A reply, normalized to hide the differences between RESP2 and RESP3.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Reply {
+    /// No value.
+    Nil,
+    /// An integer, or a boolean as 0 or 1.
+    Int(i64),
+    /// A status or a string.
+    Text(Vec<u8>),
+    /// A list of replies.
+    List(Vec<Reply>),
+}
+
+impl Reply {
+    /// The reply `+OK`, as text.
+    pub fn ok() -> Reply {
+        Reply::Text(b"OK".to_vec())
+    }
+
+    /// A string reply.
+    pub fn text(text: impl AsRef<[u8]>) -> Reply {
+        Reply::Text(text.as_ref().to_vec())
+    }
+}
+
+/// A reply, or an error message.
+pub type ReplyResult = Result<Reply, String>;
+
+/// The expiry option of SET.
+#[derive(Clone, Copy, Debug)]
+pub enum Expiry {
+    /// Seconds from now.
+    Ex(u64),
+    /// Milliseconds from now.
+    Px(u64),
+    /// Unix seconds.
+    ExAt(u64),
+    /// Unix milliseconds.
+    PxAt(u64),
+    /// Keeps the key's current expiry (KEEPTTL).
+    Keep,
+}
+
+/// The condition of SET.
+#[derive(Clone, Copy, Debug)]
+pub enum Condition {
+    /// Only if the key is missing.
+    Nx,
+    /// Only if the key exists.
+    Xx,
+}
+
+/// The options of SET.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SetOptions {
+    /// EX, PX, EXAT, PXAT or KEEPTTL.
+    pub expiry: Option<Expiry>,
+    /// NX or XX.
+    pub condition: Option<Condition>,
+    /// GET.
+    pub get: bool,
+}
+
+/// One client library in one mode.
+pub trait Adapter: Sized {
+    /// Whether this is a cluster driver.
+    const CLUSTER: bool;
+    /// Whether all keys in a pipeline must be in the same slot.
+    const PIPELINE_NEEDS_ONE_SLOT: bool = false;
+    /// Whether a pipeline with a failing command still returns the replies to the other commands.
+    const PIPELINE_REPORTS_EACH_ERROR: bool = true;
+
+    /// Connects to `address` with database `db`.
+    async fn open(job: &Job, address: &str, db: u8) -> Result<Self, String>;
+    /// SET, using the library's typed options.
+    async fn set(&mut self, key: &[u8], value: &[u8], options: SetOptions) -> ReplyResult;
+    /// GET.
+    async fn get(&mut self, key: &[u8]) -> ReplyResult;
+    /// MSET.
+    async fn mset(&mut self, pairs: &[(String, String)]) -> ReplyResult;
+    /// MGET.
+    async fn mget(&mut self, keys: &[String]) -> ReplyResult;
+    /// DEL.
+    async fn del(&mut self, keys: &[String]) -> ReplyResult;
+    /// EXISTS.
+    async fn exists(&mut self, keys: &[String]) -> ReplyResult;
+    /// INCR.
+    async fn incr(&mut self, key: &str) -> ReplyResult;
+    /// Runs the `collections` case with the library's typed methods.
+    async fn collections(&mut self, job: &Job) -> Result<(), String>;
+    /// Sends a raw command. A cluster driver routes it by its first key.
+    async fn call(&mut self, args: &[&[u8]]) -> ReplyResult;
+    /// Sends the commands as one pipeline, and returns their replies.
+    async fn pipeline(&mut self, commands: Vec<Vec<String>>) -> Result<Vec<ReplyResult>, String>;
+    /// Returns the keys of a full SCAN. A cluster driver scans every primary.
+    async fn scan(&mut self, pattern: &str) -> Result<Vec<String>, String>;
+    /// Sends a raw command to the entry node, bypassing a cluster driver's routing.
+    async fn call_entry(&mut self, args: &[&str]) -> ReplyResult;
+    /// Closes the client.
+    async fn close(self) {}
+}

@@ -1,0 +1,86 @@
+#!/usr/bin/env python3
+"""Tests TLS against `gyre dev --tls` with redis-cli, redis-benchmark, the `gyre` CLI and redis-py (standalone and cluster).
+
+Also checks that a client cannot connect without TLS, or if it does not trust the CA. Exits non-zero at the first failure.
+"""
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+
+from harness import packages  # noqa: E402
+from harness.resp import wait_until  # noqa: E402
+from harness.servers import Process, free_base_port  # noqa: E402
+
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+READY_SECONDS = 60.0
+
+
+def main():
+    """Starts the cluster and tests each client."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
+    default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
+    parser.add_argument("--binary", default=default, help="gyre binary to start (default: %(default)s)")
+    binary = os.path.abspath(parser.parse_args().binary)
+    with tempfile.TemporaryDirectory() as directory:
+        port = free_base_port(3)
+        log = os.path.join(directory, "log")
+        cluster = Process([binary, "dev", "--tls", "--port", str(port), "--dir", directory, "--", "--workers", "1"], log)
+        try:
+            wait_until("the cluster is ready", lambda: is_ready(cluster), READY_SECONDS)
+            files = [os.path.join(directory, "tls", name) for name in ("ca.crt", "gyre.crt", "gyre.key")]
+            check_redis_tools(port, *files)
+            check_gyre_cli(binary, port, files[0])
+            script = os.path.join(packages.COMPAT_DIR, "clients", "tls_redis_py.py")
+            expect("redis-py works", [packages.python(), "-B", script, str(port), *files], "all checks passed")
+        finally:
+            cluster.stop()
+    return 0
+
+
+def is_ready(cluster):
+    """Whether `gyre dev` has printed its connection instructions."""
+    if not cluster.running():
+        sys.exit(f"gyre dev has exited:\n{cluster.log_tail()}")
+    return "redis-cli --tls" in cluster.log_tail()
+
+
+def check_redis_tools(port, ca, certificate, key):
+    """Tests redis-cli and redis-benchmark, with valid and invalid TLS options."""
+    tls_flags = ["--tls", "--cacert", ca]
+    expect("redis-cli writes a key", ["redis-cli", *tls_flags, "-p", str(port), "set", "k", "v"], "OK")
+    with_certificate = ["redis-cli", *tls_flags, "--cert", certificate, "--key", key, "-p", str(port + 1), "get", "k"]
+    expect("a client with a certificate reads it from another node", with_certificate, "v")
+    expect("a cluster client reads it", ["redis-cli", "-c", *tls_flags, "-p", str(port + 2), "get", "k"], "v")
+    without_ca = ["redis-cli", "--tls", "-p", str(port), "ping"]
+    expect("a client that does not trust the CA fails to connect", without_ca, "certificate verify failed")
+    expect("a client without TLS is rejected", ["redis-cli", "-p", str(port), "get", "k"], "Error")
+    benchmark = ["redis-benchmark", *tls_flags, "-p", str(port), "-t", "set,get", "-n", "20000", "-r", "1000", "-P", "16", "-q"]
+    expect("redis-benchmark runs", benchmark, "GET: ")
+
+
+def check_gyre_cli(binary, port, ca):
+    """Tests the `gyre` commands for operators."""
+    for command in ("status", "ring", "hot"):
+        output = expect(f"gyre {command} works", [binary, command, "--tls", "--cacert", ca, "--port", str(port)], "")
+        if command == "status" and output.count("UN ") != 3:
+            sys.exit(f"three nodes should be up:\n{output}")
+
+
+def expect(description, command, expected):
+    """Runs `command` and returns its output, which must contain `expected`. If that is empty, the exit status must be 0."""
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, stdin=subprocess.DEVNULL, check=False)
+    output = result.stdout + result.stderr
+    if expected not in output or (not expected and result.returncode != 0):
+        sys.exit(f"{description}: FAILED:\n{' '.join(command)}\n{output}")
+    print(f"{description}: ok")
+    return output
+
+
+if __name__ == "__main__":
+    sys.exit(main())
