@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""What a request costs a cluster of 1, 3, 6 and 12 nodes on this machine, and the model of docs/capacity.md beside it.
+"""Measures the cost of a request on clusters of 1, 3, 6 and 12 local nodes, and compares it with the model in docs/capacity.md.
 
-Clients ask all nodes, at fixed rates, and do not know where keys are. Segments and bytes are all that TCP carries on loopback, those of clients
-included: nothing else may run. The model's two costs are fitted to one node and to three; six and twelve check it.
+Clients send requests to all nodes at fixed rates, without routing by key. Segments and bytes cover all loopback traffic, including the
+clients', so the machine must be otherwise idle. The model's two parameters are fitted to 1 and 3 nodes, and validated on 6 and 12.
 """
 
 import argparse
@@ -24,36 +24,37 @@ RATES = (4_000, 12_000)
 
 
 def main():
-    """Measures, and prints the table."""
+    """Runs the benchmark and prints a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
-    parser.add_argument("--rounds", type=positive, default=3, help="runs of a second for each figure")
+    parser.add_argument("--rounds", type=positive, default=3, help="number of one-second runs per measurement")
     options = parser.parse_args()
-    found = {(*case, nodes): figures for nodes in NODES for case, figures in measured(nodes, options)}
+    results = {(*case, nodes): stats for nodes in NODES for case, stats in measure_cluster(nodes, options)}
     rows = []
-    for (test, rate, nodes), figures in sorted(found.items()):
-        each, own = statistics.linear_regression(*zip(*((asked(test, n), found[test, rate, n]["CPU µs"]) for n in NODES[:2])))
-        row = {"test": test.upper(), "a second": rate, "nodes": nodes, "others asked": asked(test, nodes)}
-        rows.append(row | figures | {"own µs": own, "each µs": each, "model µs": own + each * asked(test, nodes)})
+    for (test, rate, nodes), stats in sorted(results.items()):
+        # `own` is the fixed CPU cost on the coordinator, and `each` is the cost of one peer request.
+        each, own = statistics.linear_regression(*zip(*((peer_requests(test, n), results[test, rate, n]["CPU µs"]) for n in NODES[:2])))
+        row = {"test": test.upper(), "requests/s": rate, "nodes": nodes, "peer requests": peer_requests(test, nodes)}
+        rows.append(row | stats | {"own µs": own, "each µs": each, "model µs": own + each * peer_requests(test, nodes)})
     print(report.markdown(rows))
 
 
-def asked(test, nodes):
-    """How many questions go from one node to another for a request at QUORUM."""
+def peer_requests(test, nodes):
+    """Returns the average number of node-to-node requests that one client request causes at QUORUM."""
     if nodes == 1:
         return 0.0
     return {"set": 3 - 3 / nodes, "get": 2 - 3 / nodes, "incr": 3 - 1 / nodes}[test]
 
 
-def measured(nodes, options):
-    """Test and rate, with their figures."""
+def measure_cluster(nodes, options):
+    """Starts a cluster of `nodes` nodes, and yields `((test, rate), median stats)` for each test and rate."""
     system = type("Cluster", (Three,), {"nodes": nodes, "flags": (*Three.flags, "--memory", "512mb")})(options.binary)
 
     def run(test, rate):
-        before = carried()
-        figures = paced.run(system.cluster.ports, system.pids, test, rate, 1.0, KEYS)
-        size, segments = (after - count for after, count in zip(carried(), before))
-        return {"segments": segments / rate, "bytes": size // rate, "p99 ms": figures["p99 ms"], "CPU µs": figures["CPU µs"]}
+        before = loopback_traffic()
+        stats = paced.run(system.cluster.ports, system.pids, test, rate, 1.0, KEYS)
+        size, segments = (after - count for after, count in zip(loopback_traffic(), before))
+        return {"segments": segments / rate, "bytes": size // rate, "p99 ms": stats["p99 ms"], "CPU µs": stats["CPU µs"]}
 
     try:
         load(system.port, KEYS, len(paced.VALUE))
@@ -64,10 +65,10 @@ def measured(nodes, options):
         system.stop()
 
 
-def carried():
-    """Bytes and packets of the loopback interface so far."""
+def loopback_traffic():
+    """Returns the byte and packet counters of the loopback interface."""
     with open("/proc/net/dev", encoding="ascii") as lines:
-        return next([int(word) for word in line.split()[1:3]] for line in lines if line.split()[0] == "lo:")
+        return next([int(field) for field in line.split()[1:3]] for line in lines if line.split()[0] == "lo:")
 
 
 if __name__ == "__main__":

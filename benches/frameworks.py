@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""What frameworks do, beside redis-server in the same run: transactions, scripts, a queue, publish and subscribe.
+"""Compares Gyre with redis-server on application workloads: transactions, scripts, a job queue and pub/sub.
 
-Rounds are interleaved, and each measurement begins when the servers are idle. Prints the median of the rounds for each
-case and system, its ratio to Redis (greater is better), and the processor time of all server processes.
+Rounds are interleaved, and each measurement starts when the servers are idle. For each case and system, prints the median
+throughput, its ratio to Redis (higher is better), and the CPU time of all server processes.
 """
 
 import argparse
@@ -29,7 +29,7 @@ end
 redis.call('EXPIRE', KEYS[1], 60)
 local left = redis.call('TTL', KEYS[1])
 if left < 0 then
-  return redis.error_reply('it does not expire')
+  return redis.error_reply('the key has no TTL')
 end
 return n
 """
@@ -45,7 +45,7 @@ for i = 1, 5 do
 end
 return sum
 """
-# The commands of BullMQ's addStandardJob; and of its moveToActive and moveToFinished, for one job.
+# ADD has the commands of BullMQ's addStandardJob script. WORK has those of moveToActive and moveToFinished, for one job.
 ADD = """
 local id = redis.call('INCR', KEYS[1] .. 'id')
 local job = KEYS[1] .. id
@@ -80,44 +80,44 @@ return #data
 
 
 def multi(system, requests):
-    """MULTI, ten SETs, EXEC."""
-    def question():
+    """Benchmarks a transaction of ten SETs. Like every case, returns operations per second."""
+    def make_request():
         sets = (client.request("set", f"key:{random.randrange(KEYS)}", "value") for _ in range(MULTI_SETS))
         return client.request("multi") + b"".join(sets) + client.request("exec")
 
-    answer = b"+OK\r\n" + b"+QUEUED\r\n" * MULTI_SETS + b"*%d\r\n" % MULTI_SETS + b"+OK\r\n" * MULTI_SETS
-    return client.repeat(system.port, measure.CLIENTS, requests, question, answer)
+    expected = b"+OK\r\n" + b"+QUEUED\r\n" * MULTI_SETS + b"*%d\r\n" % MULTI_SETS + b"+OK\r\n" * MULTI_SETS
+    return client.repeat(system.port, measure.CLIENTS, requests, make_request, expected)
 
 
-def script(text, *words):
-    """A case of one script."""
+def script(text, *args):
+    """Returns a case that runs the script `text` with the EVAL arguments `args`."""
     def run(system, requests):
-        command = ["eval", " ".join(text.split("\n")).strip(), *map(str, words)]
+        command = ["eval", " ".join(text.split("\n")).strip(), *map(str, args)]
         return measure.benchmark(system.port, system.pids, requests, KEYS, command)["rps"]
 
     return run
 
 
-def publish(listeners):
-    """A case of PUBLISH to so many subscribers, until they have all messages."""
+def publish(subscriber_count):
+    """Returns a case that publishes to `subscriber_count` subscribers, and waits until they have received every message."""
     def run(system, requests):
-        requests //= 10 if listeners > 1 else 1
-        message = len(b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$4\r\ntext\r\n")
-        with client.Listeners(system.port, listeners, b"news") as heard:
+        requests //= 10 if subscriber_count > 1 else 1
+        message_bytes = len(b"*3\r\n$7\r\nmessage\r\n$4\r\nnews\r\n$4\r\ntext\r\n")
+        with client.Subscribers(system.port, subscriber_count, b"news") as subscribers:
             rps = measure.benchmark(system.port, system.pids, requests, 0, ["publish", "news", "text"])["rps"]
-            heard.wait_for(message * requests * listeners)
+            subscribers.wait_for(message_bytes * requests * subscriber_count)
         return rps
 
     return run
 
 
-def hand_over(system, requests):
-    """From LPUSH to the reply of a BRPOP that waits; as so many a second, one after the other."""
-    return 1 / statistics.median(client.hand_over(system.port, max(requests // 50, 20)))
+def blocking_pop(system, requests):
+    """Measures the median latency from LPUSH to the reply of a blocked BRPOP, and returns its inverse as a rate."""
+    return 1 / statistics.median(client.blocking_pop_latencies(system.port, max(requests // 50, 20)))
 
 
 def queue(system, requests):
-    """Jobs are added to one queue, and then done."""
+    """Adds jobs to one queue, and then processes them."""
     rates = [script(text, 1, "bull:mail:", "worker:1", 1766600000000)(system, requests) for text in (ADD, WORK)]
     return statistics.harmonic_mean(rates)
 
@@ -128,7 +128,7 @@ CASES = {
     "script, one key": script(ONE_KEY, 1, RANDOM_KEYS[0]),
     "script, five keys": script(FIVE_KEYS, 5, *RANDOM_KEYS),
     "scripts of one queue": queue,
-    "LPUSH to BRPOP": hand_over,
+    "LPUSH to BRPOP": blocking_pop,
     "PUBLISH to 1": publish(1),
     "PUBLISH to 100": publish(100),
 }
@@ -136,7 +136,7 @@ CASES = {
 
 def main():
     """Runs the comparison."""
-    options = arguments()
+    options = parse_arguments()
     running, results = {}, {}
     try:
         for name in SYSTEMS_MEASURED:
@@ -148,8 +148,8 @@ def main():
                     measure.wait_idle(pids)
                     before = measure.cpu_seconds(system.pids)
                     rate = CASES[case](system, options.requests)
-                    spent = measure.cpu_seconds(system.pids) - before
-                    results.setdefault((case, name), []).append((rate, spent))
+                    cpu_seconds = measure.cpu_seconds(system.pids) - before
+                    results.setdefault((case, name), []).append((rate, cpu_seconds))
     finally:
         for system in running.values():
             system.stop()
@@ -158,18 +158,18 @@ def main():
     print("|" + "---|" * (1 + 3 * len(SYSTEMS_MEASURED)))
     for case in options.only:
         rates = {name: [statistics.median(part) for part in zip(*results[case, name])] for name in SYSTEMS_MEASURED}
-        cells = [f"{rate:,.0f} | {rate / rates['redis'][0]:.2f} | {spent:.2f}" for rate, spent in rates.values()]
+        cells = [f"{rate:,.0f} | {rate / rates['redis'][0]:.2f} | {cpu_seconds:.2f}" for rate, cpu_seconds in rates.values()]
         print(f"| {case} | " + " | ".join(cells) + " |")
 
 
-def arguments():
-    """The command line."""
+def parse_arguments():
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     parser.add_argument("--binary", default=BINARY, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--rounds", type=int, default=9, help="rounds (default: %(default)s)")
-    parser.add_argument("--requests", type=int, default=20_000, help="requests of a case (default: %(default)s)")
-    parser.add_argument("--only", action="append", choices=list(CASES), help="a case; may be given several times (default: all)")
-    parser.add_argument("--quick", action="store_true", help="one round, 1,000 requests: does it run at all?")
+    parser.add_argument("--rounds", type=int, default=9, help="number of rounds (default: %(default)s)")
+    parser.add_argument("--requests", type=int, default=20_000, help="requests per case (default: %(default)s)")
+    parser.add_argument("--only", action="append", choices=list(CASES), help="run only this case; repeatable (default: all)")
+    parser.add_argument("--quick", action="store_true", help="smoke test: one round of 1,000 requests")
     options = parser.parse_args()
     if options.quick:
         options.rounds, options.requests = 1, 1_000

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Times `gyre import` into three new nodes, from a running Redis and from its dump file.
 
-Exits non-zero if a key is missing, or if an import takes longer than the bar.
+Exits non-zero if a key is missing, or if an import takes longer than --limit-seconds.
 """
 
 import argparse
@@ -16,45 +16,45 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from side import measure  # noqa: E402
 from side.systems import ROOT, Three, load  # noqa: E402
 
-from harness.resp import Resp, split  # noqa: E402
+from harness.resp import Resp, split_address  # noqa: E402
 from harness.servers import RedisReference  # noqa: E402
 
-PATIENCE_SECONDS = 600
+TIMEOUT_SECONDS = 600
 VALUE_BYTES = 20
 
 
 def main():
-    """Runs it."""
+    """Runs both imports. Returns 0 or an error message, for `sys.exit`."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0])
     binary = os.path.join(os.environ.get("CARGO_TARGET_DIR") or os.path.join(ROOT, "target"), "release", "gyre")
     parser.add_argument("--binary", default=binary, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--keys", type=int, default=1_000_000, help="strings of 20 bytes (default: %(default)s)")
-    parser.add_argument("--bar", type=float, default=15, help="in seconds (default: %(default)s)")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="number of 20-byte strings to import (default: %(default)s)")
+    parser.add_argument("--limit-seconds", type=float, default=15, help="maximum duration of an import (default: %(default)s)")
     options = parser.parse_args()
-    with RedisReference(cluster_nodes=0) as redis, Resp(redis.plain, PATIENCE_SECONDS) as source:
-        load(split(redis.plain)[1], options.keys, VALUE_BYTES)
+    with RedisReference(cluster_nodes=0) as redis, Resp(redis.standalone, TIMEOUT_SECONDS) as source:
+        load(split_address(redis.standalone)[1], options.keys, VALUE_BYTES)
         source.call("SAVE")
         dump = os.path.join(source.call("CONFIG", "GET", "dir")[1].decode(), "dump.rdb")
-        took = [timed(options, "redis://", f"redis://{redis.plain}"), timed(options, "dump.rdb", dump)]
-    return f"slower than {options.bar:g} s" if max(took) > options.bar else 0
+        durations = [time_import(options, "redis://", f"redis://{redis.standalone}"), time_import(options, "dump.rdb", dump)]
+    return f"an import took longer than {options.limit_seconds:g} s" if max(durations) > options.limit_seconds else 0
 
 
-def timed(options, name, source):
-    """Imports `source`, and says how many seconds it took."""
+def time_import(options, name, source):
+    """Imports `source` into a new cluster, and returns the duration in seconds."""
     system = Three(options.binary)
     try:
         command = [options.binary, "import", source, "--port", str(system.port)]
-        began, before = time.monotonic(), os.times()
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=PATIENCE_SECONDS)
-        took, after = time.monotonic() - began, os.times()
-        own = after.children_user + after.children_system - before.children_user - before.children_system
-        nodes = measure.cpu_seconds(system.pids)
-        with Resp(system.cluster.addresses[1], PATIENCE_SECONDS) as node:
-            assert (keys := node.call("DBSIZE")) == options.keys, f"{keys:,} keys have come"
+        started, before = time.monotonic(), os.times()
+        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=TIMEOUT_SECONDS)
+        elapsed, after = time.monotonic() - started, os.times()
+        import_cpu = after.children_user + after.children_system - before.children_user - before.children_system
+        nodes_cpu = measure.cpu_seconds(system.pids)
+        with Resp(system.cluster.addresses[1], TIMEOUT_SECONDS) as node:
+            assert (keys := node.call("DBSIZE")) == options.keys, f"imported {keys:,} of {options.keys:,} keys"
     finally:
         system.stop()
-    print(f"{name}: {keys:,} keys in {took:.1f} s; processor: import {own:.1f} s, nodes {nodes:.1f} s", flush=True)
-    return took
+    print(f"{name}: {keys:,} keys in {elapsed:.1f} s; CPU time: import {import_cpu:.1f} s, nodes {nodes_cpu:.1f} s", flush=True)
+    return elapsed
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""How long it takes to look at all keys, beside redis-server: DBSIZE, INFO keyspace, RANDOMKEY, full SCANs, KEYS.
+"""Compares Gyre with redis-server on commands that cover the whole keyspace: DBSIZE, INFO keyspace, RANDOMKEY, full SCANs and KEYS.
 
-With a million keys, then with as many that are gone: deleted, flushed, expired, each also after a restart. What is gone must
-cost next to nothing. Prints a table: milliseconds, and the calls that a full SCAN takes.
+Measures with a million live keys, after deleting them, after a restart, after flushing them, and after they have expired. Removed keys
+should add almost no cost. Prints a table of durations in milliseconds, and the number of calls that a full SCAN takes.
 """
 
 import argparse
@@ -21,62 +21,62 @@ from harness.resp import Resp, wait_until  # noqa: E402
 
 VALUE_BYTES = 64
 CALLS = 101
-DELETED_AT_ONCE = 1_000
+DELETE_BATCH_KEYS = 1_000
 EXPIRY_SECONDS = 2
-GONE_SECONDS = 300.0
+EXPIRY_TIMEOUT_SECONDS = 300.0
 
 
 def main():
     """Measures each system in each state."""
-    options = arguments()
+    options = parse_arguments()
     print("| system | keys | DBSIZE | INFO keyspace | RANDOMKEY | SCAN COUNT 10 | COUNT 1000 | calls | KEYS |" + "\n|" + "---|" * 9)
     for name in options.systems:
         system = SYSTEMS[name](options.binary)
         try:
             for state in options.states:
-                bring_about(system, state, options.keys)
+                prepare_state(system, state, options.keys)
                 measure.wait_idle(system.pids)
-                print(f"| {name} | {state} | " + " | ".join(figures(system.port)) + " |", flush=True)
+                print(f"| {name} | {state} | " + " | ".join(measure_commands(system.port)) + " |", flush=True)
         finally:
             system.stop()
 
 
-def bring_about(system, state, keys):
-    """Has `keys` keys there, or gone in some way."""
+def prepare_state(system, state, keys):
+    """Loads `keys` keys and removes them as `state` specifies. The state "restarted" only restarts the servers."""
     if state == "restarted":
         system.restart()
         return
     load(system.port, keys, VALUE_BYTES)
     with Resp(f"127.0.0.1:{system.port}", 600.0) as client:
         names = [f"key:{key:012d}" for key in range(keys)]
-        batches = [names[first : first + DELETED_AT_ONCE] for first in range(0, keys, DELETED_AT_ONCE)]
+        batches = [names[first : first + DELETE_BATCH_KEYS] for first in range(0, keys, DELETE_BATCH_KEYS)]
         if state == "deleted":
             for batch in batches:
                 client.call("DEL", *batch)
         elif state == "flushed":
             client.call("FLUSHALL")
         elif state == "expired":
-            at = str(int((time.time() + EXPIRY_SECONDS) * 1_000))
+            expires_at_ms = str(int((time.time() + EXPIRY_SECONDS) * 1_000))
             for name in names:
-                client.call("PEXPIREAT", name, at)
-            wait_until("all have expired", lambda: client.call("DBSIZE") == 0, GONE_SECONDS)
+                client.call("PEXPIREAT", name, expires_at_ms)
+            wait_until("all keys have expired", lambda: client.call("DBSIZE") == 0, EXPIRY_TIMEOUT_SECONDS)
 
 
-def figures(port):
-    """The columns of the table."""
+def measure_commands(port):
+    """Times each command, and returns the cells of one table row."""
     with Resp(f"127.0.0.1:{port}", 600.0) as client:
-        once = [milliseconds(lambda words=words: client.call(*words), CALLS) for words in (["DBSIZE"], ["INFO", "keyspace"], ["RANDOMKEY"])]
+        single_calls = [median_ms(lambda args=args: client.call(*args), CALLS) for args in (["DBSIZE"], ["INFO", "keyspace"], ["RANDOMKEY"])]
         calls, cursor = 0, None
         while cursor != b"0":
             cursor, _ = client.call("SCAN", cursor or "0", "COUNT", "1000")
             calls += 1
-        listed = milliseconds(lambda: client.call("KEYS", "nothing*"), 3)
-    scans = [milliseconds(lambda count=count: scan(port, count), 1) for count in (10, 1_000)]
-    return [f"{figure:.2f}" for figure in [*once, *scans]] + [str(calls), f"{listed:.1f}"]
+        keys_ms = median_ms(lambda: client.call("KEYS", "nothing*"), 3)
+    scans = [median_ms(lambda count=count: scan(port, count), 1) for count in (10, 1_000)]
+    return [f"{duration:.2f}" for duration in [*single_calls, *scans]] + [str(calls), f"{keys_ms:.1f}"]
 
 
 def scan(port, count):
-    """A full SCAN by a client that looks at no more of a page than it must."""
+    """Runs a full SCAN. Parses as little of each page as possible, to minimize client overhead."""
     with socket.create_connection(("127.0.0.1", port), 600.0) as client:
         cursor = b"0"
         while True:
@@ -89,18 +89,18 @@ def scan(port, count):
                 return
 
 
-def milliseconds(work, times):
-    """The median of how long `work` takes."""
-    took = []
+def median_ms(action, times):
+    """Calls `action` `times` times, and returns its median duration in milliseconds."""
+    durations = []
     for _ in range(times):
         started = time.monotonic()
-        work()
-        took.append((time.monotonic() - started) * 1_000)
-    return statistics.median(took)
+        action()
+        durations.append((time.monotonic() - started) * 1_000)
+    return statistics.median(durations)
 
 
-def arguments():
-    """The command line."""
+def parse_arguments():
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     binary = os.path.join(os.environ.get("CARGO_TARGET_DIR", os.path.join(ROOT, "target")), "release", "gyre")
     parser.add_argument("--binary", default=binary, help="the server to measure")

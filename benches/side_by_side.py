@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
-"""Gyre beside redis-server, Valkey and Kvrocks, in the same run, on the same cores, with redis-benchmark as the client.
+"""Compares Gyre with redis-server, Valkey and Kvrocks in one run on the same cores, with redis-benchmark as the client.
 
-All servers run all the time; rounds are interleaved, so that whatever else the machine does hits all alike, and a
-measurement begins when the servers are idle. Every key is loaded first: each GET hits. The tests are those
-of redis-benchmark without arguments, and YCSB's; what it spreads over keys or elements if told so is measured so, and also on one
-("set 1"), as people first run it. Results are medians over the
-rounds: throughput and its ratio to the faster of the first two, p50 and p99, CPU seconds and context switches per million operations of
-all server processes, peak memory. Prints a table, writes JSON and an SVG.
+All servers stay up throughout. Rounds are interleaved, so that other load on the machine affects all systems equally, and each
+measurement starts when the servers are idle. All keys are preloaded, so every GET hits.
+
+The tests are redis-benchmark's defaults and the YCSB workloads. A test that supports random keys or elements (-r) runs twice: with
+them, and on a single key or element ("set 1"), which is redis-benchmark's default.
+
+Reports medians over the rounds: throughput, its ratio to the faster of Redis and Valkey, p50, p99, and the CPU seconds and context
+switches of all server processes per million operations. Also reports peak memory. Prints a table, and writes JSON and an SVG chart.
 """
 
 import argparse
@@ -22,18 +24,18 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 
 from side import measure, report, ycsb  # noqa: E402
 from side.options import positive, positives, program, some_of  # noqa: E402
-from side.systems import BINARY, DEFAULT_SYSTEMS, ROOT, SPREAD, SYSTEMS, TESTS, Gyre, load  # noqa: E402
+from side.systems import BINARY, DEFAULT_SYSTEMS, ROOT, RANDOMIZED_TESTS, SYSTEMS, TESTS, Gyre, load  # noqa: E402
 
 VALUE_BYTES = 64
-# Behind the name of a test: all its requests go to one key, or one element.
-ON_ONE = " 1"
+# Appended to the name of a test whose requests all use the same key or element.
+SINGLE_KEY_SUFFIX = " 1"
 
 
 def main():
     """Runs the comparison."""
-    options = arguments()
+    options = parse_arguments()
     cases = [(test, pipeline) for pipeline in options.pipelines for test in options.only]
-    machine, running = about_machine(), {}
+    machine, running = machine_info(), {}
     try:
         for name in options.systems:
             running[name] = SYSTEMS[name](options.binary)
@@ -50,11 +52,11 @@ def main():
     finally:
         for system in running.values():
             system.stop()
-    publish(rounds, peaks, cases, machine, options)
+    write_report(rounds, peaks, cases, machine, options)
 
 
 def run_rounds(running, cases, options):
-    """Every case on every system, `options.rounds` times; another system begins each round, and every second goes backwards."""
+    """Runs every case on every system `options.rounds` times. The order of systems rotates, and is reversed in every second round."""
     names, results = list(running), []
     all_pids = [pid for system in running.values() for pid in system.pids]
     for number in range(options.rounds):
@@ -63,10 +65,10 @@ def run_rounds(running, cases, options):
             order = names[number % len(names) :] + names[: number % len(names)]
             for name in order[:: -1 if number % 2 else 1]:
                 system = running[name]
-                if test.removesuffix(ON_ONE) not in system.tests:
+                if test.removesuffix(SINGLE_KEY_SUFFIX) not in system.tests:
                     continue
                 measure.wait_idle(all_pids)
-                keys = 0 if test.endswith(ON_ONE) else options.keys
+                keys = 0 if test.endswith(SINGLE_KEY_SUFFIX) else options.keys
                 run = measure.run(system.port, system.pids, test, pipeline, requests, keys, VALUE_BYTES, system.client_flags)
                 results.append({"round": number, "system": name, "test": test, "pipeline": pipeline, **run})
                 label = f"round {number + 1}/{options.rounds}  {test.upper():11} P={pipeline:<2}  {name:8}"
@@ -74,11 +76,11 @@ def run_rounds(running, cases, options):
     return results
 
 
-def publish(rounds, peaks, cases, machine, options):
-    """Prints the table, writes the files."""
+def write_report(rounds, peaks, cases, machine, options):
+    """Prints the table, and writes the JSON and SVG files."""
     titles = {name: SYSTEMS[name.removesuffix("-old")].title for name in peaks}
     titles = {name: title + (", old" if name.endswith("-old") else "") for name, title in titles.items()}
-    summary = report.summarise(rounds, list(peaks), cases)
+    summary = report.summarize(rounds, list(peaks), cases)
     subtitle = f"{machine['cpu']}, {machine['cores']} cores shared by servers and client; commit {machine['commit']}"
     print(f"\n{subtitle}\n{options.rounds} rounds, {measure.CLIENTS} clients, {VALUE_BYTES} B values, "
           f"{options.keys:,} keys\n")  # fmt: skip
@@ -94,11 +96,11 @@ def publish(rounds, peaks, cases, machine, options):
     print(f"\nwritten: {path}.json, {path}.svg")
 
 
-def about_machine():
-    """What the figures depend on."""
-    def line(*command):
-        done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
-        return done.stdout.strip()
+def machine_info():
+    """Returns the hardware and software details that affect the results."""
+    def output_of(*command):
+        result = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
+        return result.stdout.strip()
 
     with open("/proc/cpuinfo", encoding="utf-8") as info:
         models = [text.partition(":")[2].strip() for text in info if text.startswith("model name")]
@@ -107,27 +109,27 @@ def about_machine():
         "cores": len(os.sched_getaffinity(0)),
         "kernel": platform.release(),
         "load_before": os.getloadavg()[0],
-        "redis": line("redis-server", "--version"),
-        "commit": line("git", "rev-parse", "--short", "HEAD") or "unknown",
+        "redis": output_of("redis-server", "--version"),
+        "commit": output_of("git", "rev-parse", "--short", "HEAD") or "unknown",
         "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
     }
 
 
-def arguments():
-    """The command line."""
-    tests = [variant for test in TESTS for variant in ([test, test + ON_ONE] if test in SPREAD else [test])]
+def parse_arguments():
+    """Parses the command line."""
+    tests = [variant for test in TESTS for variant in ([test, test + SINGLE_KEY_SUFFIX] if test in RANDOMIZED_TESTS else [test])]
     systems = "; ".join(f"{name}: {kind.title}" for name, kind in SYSTEMS.items())
     parser = argparse.ArgumentParser(description=__doc__.split("\n", maxsplit=1)[0], formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
-    parser.add_argument("--old", type=program, help="another gyre binary, measured beside it")
-    parser.add_argument("--rounds", type=positive, default=9, help="rounds")
-    parser.add_argument("--requests", type=positive, default=50_000, help="requests a test; four times as many with a pipeline")
-    parser.add_argument("--keys", type=positive, default=1_000_000, help="key space, loaded before")
-    parser.add_argument("--quick", action="store_true", help="2 rounds, 20,000 requests, 50,000 keys: does it run at all?")
-    parser.add_argument("--only", type=some_of(tests), default=",".join(tests), help="tests; those with ` 1` use one key or element")
-    parser.add_argument("--pipelines", type=positives, default="1,16", help="requests a pipeline")
+    parser.add_argument("--old", type=program, help="a second gyre binary to compare with")
+    parser.add_argument("--rounds", type=positive, default=9, help="number of rounds")
+    parser.add_argument("--requests", type=positive, default=50_000, help="requests per test; four times as many with pipelining")
+    parser.add_argument("--keys", type=positive, default=1_000_000, help="number of keys to preload")
+    parser.add_argument("--quick", action="store_true", help="smoke test: 2 rounds, 20,000 requests, 50,000 keys")
+    parser.add_argument("--only", type=some_of(tests), default=",".join(tests), help="tests to run; the suffix ` 1` means a single key or element")
+    parser.add_argument("--pipelines", type=positives, default="1,16", help="pipeline depths")
     parser.add_argument("--systems", type=some_of(SYSTEMS), default=",".join(DEFAULT_SYSTEMS), help=systems)
-    parser.add_argument("--out", default=os.path.join(ROOT, "bench-results"), help="where the files go")
+    parser.add_argument("--out", default=os.path.join(ROOT, "bench-results"), help="output directory")
     options = parser.parse_args()
     if options.quick:
         options.rounds, options.requests, options.keys = 2, 20_000, 50_000

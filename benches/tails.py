@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Latency at a fixed rate of half the peak: one node beside Redis and Valkey, and three nodes while something happens to them.
+"""Measures tail latency at half the peak rate: one node compared with Redis and Valkey, and three nodes during faults and background work.
 
-The client does not wait for replies, so a stall is seen whole. Figures are medians of short runs; beside the references these are interleaved, and
-all get half the peak of the slowest.
+The client is open-loop (it does not wait for replies), so stalls are measured in full. Results are medians of short runs. In the comparison,
+runs are interleaved, and every system gets half the peak rate of the slowest one.
 """
 
 import argparse
@@ -21,19 +21,19 @@ from side.systems import BINARY, REFERENCES, SYSTEMS, Three, load  # noqa: E402
 from harness.resp import Resp  # noqa: E402
 
 PEAK_REQUESTS = 30_000
-CHANGED_SECONDS = 300.0
+DEADLINE_SECONDS = 300.0
 
 
 def main():
-    """Measures, and prints the tables."""
-    options = arguments()
+    """Runs the selected parts, and prints a Markdown table for each."""
+    options = parse_arguments()
     for part in options.parts:
         with contextlib.ExitStack() as stack:
             print(report.markdown(list(PARTS[part](stack, options))), flush=True)
 
 
-def beside(stack, options):
-    """A row for each test and system; ratios are to the reference with the higher peak."""
+def comparison(stack, options):
+    """Yields a row for each test and system. Ratios are relative to the reference server with the higher peak rate."""
     running = {name: start(stack, SYSTEMS[name], options) for name in (*REFERENCES, *options.systems)}
     pids = [pid for system in running.values() for pid in system.pids]
     for test in options.only:
@@ -45,13 +45,13 @@ def beside(stack, options):
                 runs[name].append(paced.run([system.port], system.pids, test, rate, options.seconds, options.keys))
         reference = report.medians(runs[max(REFERENCES, key=peaks.get)])
         for name in options.systems:
-            figures = report.medians(runs[name])
-            cells = {figure: f"{value:.2f} ({value / reference[figure]:.2f} ×)" for figure, value in figures.items()}
-            yield {"test": test.upper(), "system": name, "a second": rate} | cells
+            stats = report.medians(runs[name])
+            cells = {metric: f"{value:.2f} ({value / reference[metric]:.2f} ×)" for metric, value in stats.items()}
+            yield {"test": test.upper(), "system": name, "requests/s": rate} | cells
 
 
-def disturbed(stack, options):
-    """A row for each thing that happens to three nodes while they take SETs."""
+def events(stack, options):
+    """Yields a row of SET latencies on three nodes for each event: memtable flushes, anti-entropy, an outage, a restart and a join."""
     system = start(stack, Three, options)
     cluster, rate, runs = system.cluster, round(peak(system, "set", options) / 2), {}
 
@@ -61,33 +61,33 @@ def disturbed(stack, options):
     def during(event):
         runs[event] = [run() for _ in range(options.rounds)]
 
-    deadline = time.monotonic() + CHANGED_SECONDS
-    while min(len(runs.get(event, ())) for event in ("calm", "memtables are flushed")) < 2 and time.monotonic() < deadline:
-        before, figures = tables(cluster), run()
-        runs.setdefault("calm" if tables(cluster) == before else "memtables are flushed", []).append(figures)
+    deadline = time.monotonic() + DEADLINE_SECONDS
+    while min(len(runs.get(event, ())) for event in ("baseline", "memtable flush")) < 2 and time.monotonic() < deadline:
+        before, stats = sst_files(cluster), run()
+        runs.setdefault("baseline" if sst_files(cluster) == before else "memtable flush", []).append(stats)
     with Resp(cluster.addresses[0]) as node:
         node.call("GYRE", "REPAIR")
-    during("replicas are compared")
+    during("anti-entropy")
     cluster.kill(2)
-    during("a node is down")
+    during("one node down")
     cluster.start(2)
-    during("it returns")
-    cluster.add()
-    while cluster.ring(0)[0] in ("none", "soon") and time.monotonic() < deadline:
+    during("node restart")
+    cluster.add_node()
+    while cluster.ring_state(0)[0] in ("none", "pending") and time.monotonic() < deadline:
         run()
-    during("a fourth joins")
-    calm = report.medians(runs["calm"])["p99 ms"]
-    for event, figures in runs.items():
-        usual, worst = report.medians(figures), max(run["p99 ms"] for run in figures)
-        row = {f"{rate:,} SET a second while": event, "runs": len(figures), "p50 ms": usual["p50 ms"], "p99 ms": usual["p99 ms"]}
-        yield row | {"× calm": usual["p99 ms"] / calm, "worst p99 ms": worst}
+    during("fourth node joining")
+    baseline = report.medians(runs["baseline"])["p99 ms"]
+    for event, stats in runs.items():
+        median, worst = report.medians(stats), max(run["p99 ms"] for run in stats)
+        row = {f"event, at {rate:,} SET/s": event, "runs": len(stats), "p50 ms": median["p50 ms"], "p99 ms": median["p99 ms"]}
+        yield row | {"× baseline": median["p99 ms"] / baseline, "worst p99 ms": worst}
 
 
-PARTS = {"beside": beside, "disturbed": disturbed}
+PARTS = {"comparison": comparison, "events": events}
 
 
 def start(stack, kind, options):
-    """A system with all keys, which ends with `stack`."""
+    """Starts a system and loads all keys. The system is stopped when `stack` closes."""
     system = kind(options.binary)
     stack.callback(system.stop)
     load(system.port, options.keys, len(paced.VALUE))
@@ -95,26 +95,26 @@ def start(stack, kind, options):
 
 
 def peak(system, test, options):
-    """Requests a second of redis-benchmark."""
+    """Returns the requests per second that redis-benchmark reaches."""
     measure.wait_idle(system.pids)
     return measure.run(system.port, system.pids, test, 1, PEAK_REQUESTS, options.keys, len(paced.VALUE))["rps"]
 
 
-def tables(cluster):
-    """The table files of all nodes."""
-    return {(home, name) for home, _, names in os.walk(cluster.directory) for name in names if name.endswith(".sst")}
+def sst_files(cluster):
+    """Returns the SST files of all nodes. The set changes when a memtable is flushed."""
+    return {(parent, name) for parent, _, names in os.walk(cluster.directory) for name in names if name.endswith(".sst")}
 
 
-def arguments():
-    """The command line."""
+def parse_arguments():
+    """Parses the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--binary", type=program, default=BINARY, help="gyre binary")
-    parser.add_argument("--parts", type=some_of(PARTS), default=",".join(PARTS), help="tables")
-    parser.add_argument("--only", type=some_of(paced.COMMANDS), default=",".join(paced.COMMANDS), help="tests beside the references")
-    parser.add_argument("--systems", type=some_of(SYSTEMS), default="one", help=f"measured beside the references: {', '.join(SYSTEMS)}")
-    parser.add_argument("--keys", type=positive, default=1_000_000, help="key space, loaded before")
-    parser.add_argument("--rounds", type=positive, default=9, help="runs of each figure")
-    parser.add_argument("--seconds", type=float, default=1.0, help="of a run")
+    parser.add_argument("--parts", type=some_of(PARTS), default=",".join(PARTS), help="parts of the benchmark to run")
+    parser.add_argument("--only", type=some_of(paced.COMMANDS), default=",".join(paced.COMMANDS), help="tests to run in the comparison")
+    parser.add_argument("--systems", type=some_of(SYSTEMS), default="one", help=f"systems to compare with Redis and Valkey: {', '.join(SYSTEMS)}")
+    parser.add_argument("--keys", type=positive, default=1_000_000, help="number of keys to preload")
+    parser.add_argument("--rounds", type=positive, default=9, help="runs per measurement")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of one run")
     return parser.parse_args()
 
 

@@ -1,4 +1,4 @@
-# `make package` puts this file beside root.tar: a static gyre, no shell.
+# `make package` copies this file next to root.tar, which contains a static gyre binary and no shell.
 #   docker build -t gyre target/package/container
 FROM scratch
 ADD root.tar /
@@ -6,7 +6,7 @@ USER 65532:65532
 ENV PATH=/usr/bin GYRE_DIR=/data
 VOLUME /data
 EXPOSE 6379 7379 16379
-# Whether the node answers. With a password it needs REDISCLI_AUTH.
+# Checks that the node responds. If it requires a password, set REDISCLI_AUTH.
 HEALTHCHECK --start-period=60s CMD ["gyre", "status"]
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["gyre"]

@@ -1,22 +1,22 @@
 #!/usr/bin/env bash
-# Packs a gyre binary into a .deb, and a static one into a tarball and a directory to build a container image from.
+# Builds a .deb from a dynamically linked gyre binary, and a tarball and a container build context from a static one.
 #
 #   packaging/build.sh BINARY STATIC_BINARY DIRECTORY [DEBIAN_REVISION]
 set -euo pipefail
 [ $# -ge 3 ] || { echo "usage: $0 BINARY STATIC_BINARY DIRECTORY [DEBIAN_REVISION]" >&2; exit 2; }
 umask 022
 binary=$(realpath -e "$1") static=$(realpath -e "$2") out=$(realpath -m "$3") revision=${4:-1} here=$(dirname "$(realpath "$0")")
-[[ $(readelf --dynamic "$static") != *NEEDED* ]] || { echo "$2 is not static" >&2; exit 1; }
+[[ $(readelf --dynamic "$static") != *NEEDED* ]] || { echo "$2 is not statically linked" >&2; exit 1; }
 version=$("$binary" version | cut -d' ' -f2)
 mkdir -p "$out"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 
-# Names of functions stay, for profiles and panics.
-put() { strip --strip-debug -o "$2/gyre" "$1"; }
+# Strips debug information, but keeps function names for profiles and panic backtraces.
+install_binary() { strip --strip-debug -o "$2/gyre" "$1"; }
 
-# What the .deb and the tarball have.
+# Files shared by the .deb and the tarball.
 mkdir -p usr/bin usr/share/doc/gyre
 "$binary" manual usr/share
 gzip -9n usr/share/man/man1/*
@@ -28,7 +28,7 @@ pack_deb() {
   install -Dm644 "$here/gyre.service" deb/lib/systemd/system/gyre.service
   install -Dt deb/DEBIAN "$here"/debian/{postinst,prerm,postrm}
   cp -al usr deb
-  put "$binary" deb/usr/bin
+  install_binary "$binary" deb/usr/bin
   echo /etc/gyre/gyre.toml >deb/DEBIAN/conffiles
   install -Dt debian "$here/debian/control"
   printf 'gyre (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' \
@@ -42,16 +42,16 @@ pack_tarball() {
   local name
   name=gyre-$version-linux-$(uname -m)
   cp -al usr "$name"
-  put "$static" "$name/bin"
+  install_binary "$static" "$name/bin"
   install -Dm644 -t "$name/share/gyre" "$here"/gyre.{toml,service}
   sed -i 's|/usr/bin/|/usr/local/bin/|' "$name/share/gyre/gyre.service"
   tar --owner=0 --group=0 -czf "$out/$name.tar.gz" "$name"
 }
 
-# The program, and a directory that its user may write to.
+# The image contains only the binary and a data directory that its user can write to.
 pack_container() {
   mkdir -p image/usr/bin image/etc data "$out/container"
-  put "$static" image/usr/bin
+  install_binary "$static" image/usr/bin
   tar --owner=0 --group=0 -cf "$out/container/root.tar" -C image .
   tar --owner=65532 --group=65532 -rf "$out/container/root.tar" ./data
   cp "$here/Dockerfile" "$out/container"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs gyre, and tries the packages in a Debian that is booted for that and thrown away. Needs root.
+# Builds the packages, and tests them in a disposable Debian container. Needs root.
 #
 #   packaging/check.sh BINARY STATIC_BINARY CACHE_DIRECTORY
 set -euo pipefail
@@ -13,7 +13,7 @@ if ! hash debootstrap systemd-nspawn buildah 2>/dev/null; then
   apt-get update -qq
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends debootstrap systemd-container buildah
 fi
-# The release of this machine: the .deb needs its libraries.
+# Use the same Debian release as this machine, because the .deb depends on its shared libraries.
 release=$(. /etc/os-release && echo "$VERSION_CODENAME")
 if [ ! -d "$cache/$release" ]; then
   debootstrap --variant=minbase --include=systemd-sysv,dbus,adduser,redis-tools,man-db "$release" "$work/new" >/dev/null
@@ -36,4 +36,4 @@ cp "$here/check-inside.sh" "$check"
 timeout 600 systemd-nspawn --quiet --directory "$work/root" --private-network --register=no --keep-unit \
   --link-journal=no --console=read-only --boot systemd.run=/check/check-inside.sh >"$work/console" || true
 [ -e "$check/passed" ] || { cat "$work/console" "$check/log"; exit 1; }
-echo "the .deb was installed, upgraded and removed; the tarball and the image's files run"
+echo "the .deb was installed, upgraded and removed; the tarball and the container image work"

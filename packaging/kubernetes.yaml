@@ -1,4 +1,4 @@
-# Three nodes. How to use it, grow it and shrink it: docs/operations.md.
+# A three-node cluster. See docs/operations.md for how to deploy and scale it.
 apiVersion: v1
 kind: Service
 metadata: {name: gyre}
@@ -12,7 +12,7 @@ kind: Service
 metadata: {name: gyre-nodes}
 spec:
   clusterIP: None
-  # Nodes must find each other to become ready.
+  # Nodes become ready only after they have discovered each other.
   publishNotReadyAddresses: true
   selector: {app: gyre}
   ports:
@@ -33,7 +33,7 @@ metadata: {name: gyre}
 spec:
   serviceName: gyre-nodes
   replicas: 3
-  # No cluster forms before all seeds are there.
+  # Start all pods at once, because the cluster bootstraps only when all seeds are reachable.
   podManagementPolicy: Parallel
   minReadySeconds: 30
   selector:
@@ -42,10 +42,10 @@ spec:
     metadata:
       labels: {app: gyre}
     spec:
-      # The Service would set GYRE_PORT and others, which a node takes for settings.
+      # Service links would set GYRE_PORT and similar variables, which a node would read as settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # SIGTERM: the node tells its peers, ends its commands, and syncs. It stays a member.
+      # On SIGTERM a node notifies its peers, finishes running commands, and syncs its data. It remains a cluster member.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -59,7 +59,7 @@ spec:
             matchLabels: {app: gyre}
       containers:
         - name: gyre
-          image: gyre # the one that you have built and pushed
+          image: gyre # replace with the image that you have built and pushed
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -76,7 +76,8 @@ spec:
             - {name: redis, containerPort: 6379}
             - {name: http, containerPort: 7379}
             - {name: peer, containerPort: 16379}
-          # /healthz tells of the whole cluster. So it counts only at the start: later it would take the last nodes away in an outage.
+          # /healthz reports on the whole cluster, so only the startup probe uses it. In the other probes, it would take the
+          # surviving nodes out of service during an outage.
           startupProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
@@ -89,7 +90,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 12
           lifecycle:
-            # Until the Service sends nobody here any more. Kubernetes 1.30 or later.
+            # Wait until the Service stops routing new connections to this pod. Needs Kubernetes 1.30 or later.
             preStop:
               sleep: {seconds: 5}
           resources:

@@ -1,5 +1,5 @@
-/* Part of the static program only: host names come from /etc/hosts and DNS, which glibc has built in. For whatever else
-   nsswitch.conf names it would load the machine's libraries, and those of another glibc can crash it. */
+/* Linked into the static binary only. Restricts host name lookup to /etc/hosts and DNS, which are built into glibc. For any other
+   source in nsswitch.conf, glibc would load the host's NSS modules, and modules of a different glibc version can crash the process. */
 #include <nss.h>
 
 __attribute__((constructor)) static void use_files_and_dns(void) { __nss_configure_lookup("hosts", "files dns"); }

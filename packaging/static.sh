@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Links a gyre that needs no libraries, from what `make build` has compiled. That of `make build` stays as it is. Needs glibc 2.34.
+# Links a static gyre binary from the artifacts of `make build`, without replacing that build's binary. Needs glibc 2.34.
 #
 #   packaging/static.sh FILE
 set -euo pipefail
@@ -9,7 +9,7 @@ parts=$out.parts
 cd "$(dirname "$0")/.."
 mkdir -p "$parts"
 
-# RocksDB's crate asks for the shared libstdc++. The linker takes the archive if it finds that first.
+# The RocksDB crate requests the shared libstdc++. The linker uses the static archive instead if it comes first in the search path.
 ln -sf "$(c++ -print-file-name=libstdc++.a)" "$parts"
 cc -O2 -fPIE -c -o "$parts/names.o" packaging/names.c
 cargo rustc --release --bin gyre -- --emit "link=$out" \

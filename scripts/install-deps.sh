@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# Installs the system packages that building and testing Gyre needs, if any are missing. Rust is the user's own to install.
+# Installs any missing system packages that are needed to build and test Gyre. Checks the Rust version, but does not install Rust.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 wanted=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 found=$(cargo --version 2>/dev/null | cut -d' ' -f2 || true)
 if [ "$(printf '%s\n' "$wanted" "${found:-0}" | sort -V | head -1)" != "$wanted" ]; then
-  echo "Gyre needs Rust $wanted or later; there is ${found:-none}. This installs it:" >&2
+  echo "Gyre needs Rust $wanted or later (found: ${found:-none}). To install it, run:" >&2
   if command -v rustup >/dev/null; then echo "    rustup update stable && rustup default stable" >&2
   else echo "    curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y && . ~/.cargo/env" >&2; fi
   exit 1
 fi
 
-# command or file that must exist -> package that brings it; arguments are more of these
+# Each entry is COMMAND:PACKAGE, a required command and the package that provides it. The script's arguments add further entries.
 needs=(
   "clang:clang"
   "cmake:cmake"
@@ -40,6 +40,6 @@ if [ ${#missing[@]} -gt 0 ]; then
   sudo=""
   [ "$(id -u)" = 0 ] || sudo="sudo"
   $sudo apt-get update -qq
-  # redis-server is only a reference here: it must not be started as a service.
+  # redis-server is used only for comparisons, so keep the package from starting it as a service.
   DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 $sudo apt-get install -y -qq --no-install-recommends "${missing[@]}"
 fi

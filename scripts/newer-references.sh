@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Installs a redis-server 7.2 and a Valkey from conda-forge, below the build directory, and prints where they are: more to compare replies with
-# than Debian's redis-server. Prints nothing where there is no micromamba. Other servers may be named instead: `kvrocks=2.14.0`.
+# Installs redis-server 7.2 and Valkey from conda-forge into the build directory, and prints the paths of their binaries. Tests compare Gyre's
+# replies with these servers in addition to Debian's redis-server. Prints no paths if micromamba is not installed.
+# To install other servers instead, pass them as arguments, such as `kvrocks=2.14.0`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 if ! command -v micromamba >/dev/null; then
-  echo "no micromamba: replies are compared with those of Debian's redis-server only" >&2
+  echo "micromamba is not installed, so Gyre is compared only with Debian's redis-server" >&2
   exit
 fi
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -14,7 +15,7 @@ for package; do
   dir="$target/references/$package"
   server="$dir/bin/${package%%=*}"
   if [ ! -x "$server" ] && ! micromamba create -y -q -p "$dir" -c conda-forge "$package" >&2; then
-    echo "$package could not be installed: not compared" >&2
+    echo "could not install $package; skipping the comparison with it" >&2
     continue
   fi
   echo "$server"

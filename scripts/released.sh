@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Prints where the program of a release is, and builds it first, from the history, if it is not there.
+# Prints the path of the gyre binary of a release. If it is not cached, builds it from the Git history first.
 #
 #   scripts/released.sh VERSION
 set -euo pipefail
@@ -8,20 +8,20 @@ cd "$(dirname "$0")/.."
 version=$1 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
 commit=$(git rev-parse --quiet --verify "refs/tags/v$version^{commit}" || true)
-# A clone may lack tags. In a shallow one the oldest commit seems to have set the version.
+# Without the tag, find the commit that set the version. That fails in a shallow clone, where the oldest commit appears to set it.
 if [ -z "$commit" ] && [ "$(git rev-parse --is-shallow-repository)" = false ]; then
   commit=$(git log --format=%H -G"^version = \"${version//./\\.}\"" -- Cargo.toml | tail -1)
 fi
-[ -n "$commit" ] || { echo "this clone has no release $version: fetch its tag, or all history" >&2; exit 1; }
+[ -n "$commit" ] || { echo "release $version was not found in this clone: fetch its tag or the full history" >&2; exit 1; }
 
 binary=$target/released/$commit/gyre
 if [ ! -x "$binary" ]; then
-  echo "building release $version, once ..." >&2
+  echo "building release $version (first run only) ..." >&2
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   git archive "$commit" | tar -x -C "$work"
   cd "$work"
-  # Only RocksDB is shared: Cargo would take the crates of one tree for those of the other.
+  # Share only RocksDB with the current build. With a shared target directory, Cargo would confuse the crates of the two source trees.
   rocksdb=$(CARGO_TARGET_DIR=$target scripts/rocksdb.sh)
   ROCKSDB_LIB_DIR=$rocksdb ROCKSDB_STATIC=1 cargo build --release --locked --target-dir target >&2
   install -D target/release/gyre "$binary.part"

@@ -1,1 +1,1 @@
-"""Parts of benches/side_by_side.py."""
+"""Modules shared by benches/side_by_side.py and the other benchmarks."""

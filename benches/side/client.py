@@ -1,4 +1,4 @@
-"""Clients for what redis-benchmark cannot do: several commands as one request, listening, and handing over."""
+"""Clients for workloads that redis-benchmark cannot generate: multi-command requests, subscriptions and blocking pops."""
 
 import selectors
 import socket
@@ -6,67 +6,67 @@ import threading
 import time
 
 READ_BYTES = 1 << 20
-PATIENCE_SECONDS = 120.0
+TIMEOUT_SECONDS = 120.0
 
 
-def request(*words):
-    """A command as clients send it."""
-    words = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+def request(*args):
+    """Encodes a command as a RESP array."""
+    args = [arg if isinstance(arg, bytes) else str(arg).encode() for arg in args]
+    return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args)
 
 
 def connect(port):
-    """A connection to a server on this machine."""
-    connection = socket.create_connection(("127.0.0.1", port), PATIENCE_SECONDS)
+    """Opens a connection to a local server."""
+    connection = socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection
 
 
-def ask(connection, question, answer):
-    """Sends `question`, to which there is one `answer`."""
-    connection.sendall(question)
+def send_and_expect(connection, payload, expected):
+    """Sends `payload`, and raises unless the reply is exactly `expected`."""
+    connection.sendall(payload)
     received = b""
-    while len(received) < len(answer):
-        received += connection.recv(len(answer) - len(received))
-    if received != answer:
-        raise RuntimeError(f"{question[:80]!r} is answered by {received[:200]!r}")
+    while len(received) < len(expected):
+        received += connection.recv(len(expected) - len(received))
+    if received != expected:
+        raise RuntimeError(f"unexpected reply to {payload[:80]!r}: {received[:200]!r}")
 
 
-def repeat(port, clients, count, question, answer):
-    """Asks `count` times by so many `clients` at once what `question` makes, each time anew. Answers how many a second."""
-    selector, left = selectors.DefaultSelector(), count
+def repeat(port, clients, count, make_request, expected):
+    """Sends `count` requests, each built by `make_request`, over `clients` concurrent connections. Returns requests per second."""
+    selector, remaining = selectors.DefaultSelector(), count
     connections = [connect(port) for _ in range(clients)]
     received = dict.fromkeys(connections, b"")
-    began = time.monotonic()
+    started = time.monotonic()
     for connection in connections:
         selector.register(connection, selectors.EVENT_READ)
-        connection.sendall(question())
-    while left > 0:
-        for key, _ in selector.select(PATIENCE_SECONDS):
+        connection.sendall(make_request())
+    while remaining > 0:
+        for key, _ in selector.select(TIMEOUT_SECONDS):
             connection = key.fileobj
             received[connection] += connection.recv(READ_BYTES)
-            if len(received[connection]) < len(answer):
+            if len(received[connection]) < len(expected):
                 continue
-            if received[connection] != answer:
-                raise RuntimeError(f"an answer is {received[connection][:200]!r}")
+            if received[connection] != expected:
+                raise RuntimeError(f"unexpected reply: {received[connection][:200]!r}")
             received[connection] = b""
-            left -= 1
-            connection.sendall(question())
-    took = time.monotonic() - began
+            remaining -= 1
+            connection.sendall(make_request())
+    elapsed = time.monotonic() - started
     for connection in connections:
         connection.close()
-    return count / took
+    return count / elapsed
 
 
-class Listeners:
-    """Subscribers of one channel, and the bytes that they were sent."""
+class Subscribers:
+    """Subscribes `count` connections to one channel, and counts the bytes that they receive."""
 
     def __init__(self, port, count, channel):
-        self.connections, self.received, self.is_over = [connect(port) for _ in range(count)], 0, False
-        words = (b"subscribe", channel)
-        confirmed = b"*3\r\n" + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) + b":1\r\n"
+        self.connections, self.received, self.is_stopped = [connect(port) for _ in range(count)], 0, False
+        args = (b"subscribe", channel)
+        confirmation = b"*3\r\n" + b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg) for arg in args) + b":1\r\n"
         for connection in self.connections:
-            ask(connection, request(*words), confirmed)
+            send_and_expect(connection, request(*args), confirmation)
         self.thread = threading.Thread(target=self.listen)
 
     def __enter__(self):
@@ -74,42 +74,42 @@ class Listeners:
         return self
 
     def __exit__(self, *_):
-        self.is_over = True
+        self.is_stopped = True
         self.thread.join()
         for connection in self.connections:
             connection.close()
 
     def listen(self):
-        """Reads whatever comes."""
+        """Reads from all connections until stopped."""
         selector = selectors.DefaultSelector()
         for connection in self.connections:
             selector.register(connection, selectors.EVENT_READ)
-        while not self.is_over:
+        while not self.is_stopped:
             for key, _ in selector.select(0.1):
                 self.received += len(key.fileobj.recv(READ_BYTES))
 
     def wait_for(self, count):
-        """Until so many bytes have come."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        """Waits until the connections have received `count` bytes in total."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while self.received < count:
             if time.monotonic() > deadline:
-                raise RuntimeError(f"{self.received} of {count} bytes have come")
+                raise RuntimeError(f"timed out after receiving {self.received} of {count} bytes")
             time.sleep(0.001)
 
 
-def hand_over(port, count):
-    """Pushes to somebody who waits, `count` times. Answers how long each push took to reach him, in seconds."""
-    pushing, waiting, took = connect(port), connect(port), []
-    question, answer = request("brpop", "handover", 0), b"*2\r\n$8\r\nhandover\r\n$1\r\nx\r\n"
+def blocking_pop_latencies(port, count):
+    """Pushes `count` times to a client that is blocked in BRPOP. Returns the latency of each delivery in seconds."""
+    producer, consumer, latencies = connect(port), connect(port), []
+    payload, expected = request("brpop", "handover", 0), b"*2\r\n$8\r\nhandover\r\n$1\r\nx\r\n"
     for _ in range(count):
-        waiting.sendall(question)
-        # So that he does wait.
+        consumer.sendall(payload)
+        # Give the consumer time to block.
         time.sleep(0.002)
-        began = time.monotonic()
-        pushing.sendall(request("lpush", "handover", "x"))
-        ask(waiting, b"", answer)
-        took.append(time.monotonic() - began)
-        ask(pushing, b"", b":1\r\n")
-    pushing.close()
-    waiting.close()
-    return took
+        started = time.monotonic()
+        producer.sendall(request("lpush", "handover", "x"))
+        send_and_expect(consumer, b"", expected)
+        latencies.append(time.monotonic() - started)
+        send_and_expect(producer, b"", b":1\r\n")
+    producer.close()
+    consumer.close()
+    return latencies

@@ -1,4 +1,4 @@
-"""One measurement: redis-benchmark against a port, and what its server processes spent meanwhile."""
+"""Runs redis-benchmark against a port, and measures the resources that the server processes use meanwhile."""
 
 import csv
 import glob
@@ -12,12 +12,12 @@ from . import ycsb
 CLIENTS = 50
 RUN_TIMEOUT_SECONDS = 600
 IDLE_SECONDS_MAX = 20.0
-IDLE_LOOK_SECONDS = 0.03
-IDLE_SHARE = 0.15
+IDLE_SAMPLE_SECONDS = 0.03
+IDLE_CPU_FRACTION = 0.15
 
 
 def cpu_seconds(pids):
-    """User and system time of `pids` so far, all threads. The clock is what clock_getcpuclockid(3) gives on Linux."""
+    """Returns the total user and system time of `pids`. The clock ID is the one that clock_getcpuclockid(3) returns on Linux."""
     return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
@@ -40,45 +40,46 @@ def peak_bytes(pids):
 
 
 def status(path):
-    """Name and value of each line of a /proc status file."""
+    """Parses a /proc status file into (name, value) pairs."""
     with open(path, encoding="ascii", errors="replace") as lines:
         return [(name, value.strip()) for name, _, value in (line.partition(":") for line in lines)]
 
 
 def wait_idle(pids):
-    """Waits until `pids` together use little CPU, so that the work one test left behind is not the next one's.
+    """Waits until `pids` use little CPU, so that background work from one test does not distort the next.
 
-    Gives up after IDLE_SECONDS_MAX: then the measurement goes ahead as it is.
+    Returns after IDLE_SECONDS_MAX even if they are still busy.
     """
     deadline = time.monotonic() + IDLE_SECONDS_MAX
     while time.monotonic() < deadline:
         before = cpu_seconds(pids)
-        time.sleep(IDLE_LOOK_SECONDS)
-        if cpu_seconds(pids) - before < IDLE_SHARE * IDLE_LOOK_SECONDS:
+        time.sleep(IDLE_SAMPLE_SECONDS)
+        if cpu_seconds(pids) - before < IDLE_CPU_FRACTION * IDLE_SAMPLE_SECONDS:
             return
 
 
-# Redis-benchmark's own tests of LRANGE push as often as they read before, and so make another list each time.
+# The last index of each LRANGE test. redis-benchmark's built-in LRANGE tests first push one element per request, which would change the
+# list in every run, so we send plain LRANGE commands instead.
 RANGES = {"lrange_100": 99, "lrange_300": 299, "lrange_500": 449, "lrange_600": 599}
-# Where a request does the work of many there are fewer.
-WEIGHTS = dict.fromkeys(RANGES, 15) | dict.fromkeys(ycsb.WORKLOADS, 2) | {"mset": 5}
+# Tests with expensive requests send fewer of them.
+REQUEST_DIVISORS = dict.fromkeys(RANGES, 15) | dict.fromkeys(ycsb.WORKLOADS, 2) | {"mset": 5}
 
 
 def run(port, pids, test, pipeline, requests, keys, value_bytes, flags=()):
-    """Runs one test of redis-benchmark; answers its figures and the servers' costs. `keys` is 0 for a single one."""
+    """Runs one redis-benchmark test, and returns its results and the servers' resource use. With `keys` = 0 it uses a single key."""
     name = test.split()[0]
-    requests //= WEIGHTS.get(name, 1)
+    requests //= REQUEST_DIVISORS.get(name, 1)
     if name in ycsb.WORKLOADS:
         return mixed(port, pids, requests, pipeline, ycsb.WORKLOADS[name])
-    what = f"lrange mylist 0 {RANGES[name]}".split() if name in RANGES else ["-t", name]
-    return benchmark(port, pids, requests, keys, [*flags, "-d", str(value_bytes), "-P", str(pipeline), *what])
+    args = f"lrange mylist 0 {RANGES[name]}".split() if name in RANGES else ["-t", name]
+    return benchmark(port, pids, requests, keys, [*flags, "-d", str(value_bytes), "-P", str(pipeline), *args])
 
 
 def mixed(port, pids, requests, pipeline, workload):
-    """Runs the commands of a workload side by side. It takes as long as the slowest; latencies are the worst."""
+    """Runs the commands of a workload concurrently. Reports the throughput of the slowest command, and the highest latencies."""
     def part(share, command):
-        what = ["-P", str(pipeline), *command]
-        run = benchmark(port, pids, round(requests * share), ycsb.RECORDS, what, math.ceil(CLIENTS * share))
+        args = ["-P", str(pipeline), *command]
+        run = benchmark(port, pids, round(requests * share), ycsb.RECORDS, args, math.ceil(CLIENTS * share))
         costs = {name: value * share for name, value in run.items() if name.endswith("per_million")}
         return run | costs | {"rps": run["rps"] / share}
 
@@ -87,18 +88,18 @@ def mixed(port, pids, requests, pipeline, workload):
     return {name: (min if name == "rps" else max)(part[name] for part in parts) for name in parts[0]}
 
 
-def benchmark(port, pids, requests, keys, what, clients=CLIENTS):
-    """Runs redis-benchmark with the options, or the command, that `what` are."""
+def benchmark(port, pids, requests, keys, args, clients=CLIENTS):
+    """Runs redis-benchmark with `args`, which are additional options or a command."""
     command = ["redis-benchmark", "-p", str(port), "-c", str(clients), "-n", str(requests), "--csv"]
     command += ["-r", str(keys)] if keys else []
-    command += what
+    command += args
     cpu, switches = cpu_seconds(pids), context_switches(pids)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=RUN_TIMEOUT_SECONDS, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=RUN_TIMEOUT_SECONDS, check=False)
     cpu, switches = cpu_seconds(pids) - cpu, context_switches(pids) - switches
-    row = figures(done.stdout)
-    # It says what is wrong, and ends well.
-    if done.returncode != 0 or row is None or "Error from server" in done.stdout + done.stderr:
-        raise RuntimeError(f"{' '.join(command)} failed: {done.stdout[-500:]} {done.stderr[-500:]}")
+    row = parse_csv(result.stdout)
+    # redis-benchmark can exit with status 0 after an error reply, so check its output too.
+    if result.returncode != 0 or row is None or "Error from server" in result.stdout + result.stderr:
+        raise RuntimeError(f"{' '.join(command)} failed: {result.stdout[-500:]} {result.stderr[-500:]}")
     millions = requests / 1e6
     return {
         "rps": float(row["rps"]),
@@ -109,7 +110,7 @@ def benchmark(port, pids, requests, keys, what, clients=CLIENTS):
     }
 
 
-def figures(text):
-    """The last row of redis-benchmark's CSV: that of the test that was asked for."""
+def parse_csv(text):
+    """Returns the last row of redis-benchmark's CSV output, which belongs to the requested test."""
     lines = [line for line in text.splitlines() if line.startswith('"')]
     return next(reversed(list(csv.DictReader(lines))), None)

@@ -1,35 +1,35 @@
-"""What the options of benchmarks may be: types for argparse."""
+"""Argument types for the benchmarks' command lines (argparse)."""
 
 import argparse
 import shutil
 
 
 def program(path):
-    """A program that is there."""
+    """Accepts the name or path of an executable."""
     if not shutil.which(path):
-        raise argparse.ArgumentTypeError(f"{path} is no program (`make build` builds gyre)")
+        raise argparse.ArgumentTypeError(f"{path} is not an executable (`make build` builds gyre)")
     return path
 
 
 def positive(text):
-    """A whole number from 1 on."""
+    """Parses a positive integer."""
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text} is no number from 1 on")
+        raise argparse.ArgumentTypeError(f"{text} is not a positive integer")
     return int(text)
 
 
 def positives(text):
-    """Some, with commas."""
-    return [positive(word) for word in text.split(",")]
+    """Parses a comma-separated list of positive integers."""
+    return [positive(item) for item in text.split(",")]
 
 
-def some_of(known):
-    """The type of a list of names that are `known`, with commas."""
+def some_of(choices):
+    """Returns a parser for a comma-separated list of names from `choices`."""
 
     def names(text):
-        words = text.lower().split(",")
-        if unknown := [word for word in words if word not in known]:
-            raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: not one of {', '.join(known)}")
-        return words
+        items = text.lower().split(",")
+        if unknown := [item for item in items if item not in choices]:
+            raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: not one of {', '.join(choices)}")
+        return items
 
     return names

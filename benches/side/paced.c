@@ -1,9 +1,10 @@
-// A client that asks at a fixed rate, whether it is answered or not ("open loop"). A request's time counts from when it was due, so a stall of the
-// server is seen whole (Tene, "How NOT to Measure Latency").
+// An open-loop load generator: it sends requests at a fixed rate without waiting for replies. Latency is measured from a request's scheduled
+// send time, so server stalls count in full. This avoids coordinated omission (Tene, "How NOT to Measure Latency").
 //
 //   paced RATE REQUESTS KEYS REQUEST PORT...
 //
-// REQUEST is RESP, in which each __rand_int__ stands for a number below KEYS. No value of a reply may have a line break, or begin with one of $*-.
+// REQUEST is a RESP command, in which each __rand_int__ is replaced by a random number below KEYS. Values in replies must not contain a line
+// break, or begin with `$`, `*` or `-`.
 // Prints p50, p99 and p99.9 in milliseconds.
 
 #include <arpa/inet.h>
@@ -22,14 +23,14 @@ enum { CLIENTS = 48, TIMER = CLIENTS, TICK_NS = 200000, DIGITS = 12 };
 
 static struct client {
   int socket;
-  long awaited;  // The number of the request whose reply comes next.
-  long lines;    // How many lines of that are known to be missing.
+  long awaited;  // Sequence number of the oldest request without a reply.
+  long lines;    // Lines of that reply that are still expected, as far as it has been parsed.
   size_t column;
   char line[80];
 } clients[CLIENTS];
 
-static long rate, answered;
-static int64_t began, *took;
+static long rate, completed;
+static int64_t start_ns, *latencies;
 
 static int64_t now(void) {
   struct timespec time;
@@ -37,7 +38,7 @@ static int64_t now(void) {
   return time.tv_sec * 1000000000LL + time.tv_nsec;
 }
 
-static int64_t due(long request) { return began + request * (1000000000LL / TICK_NS) / rate * TICK_NS; }
+static int64_t scheduled_ns(long request) { return start_ns + request * (1000000000LL / TICK_NS) / rate * TICK_NS; }
 
 static void receive(struct client *client) {
   static char bytes[1 << 16];
@@ -48,56 +49,56 @@ static void receive(struct client *client) {
     if (*byte != '\n') continue;
     line[client->column] = 0;
     client->column = 0;
-    if (line[0] == '-') errx(1, "the server says %s", line);
+    if (line[0] == '-') errx(1, "error reply: %s", line);
     if (line[1] != '-') client->lines += line[0] == '*' ? atol(line + 1) : line[0] == '$';
     if (--client->lines > 0) continue;
-    took[answered++] = now() - due(client->awaited);
+    latencies[completed++] = now() - scheduled_ns(client->awaited);
     client->awaited += CLIENTS;
     client->lines = 1;
   }
 }
 
-static void ask(int socket, const char *pattern, char *request, long keys) {
-  for (const char *at = pattern; (at = strstr(at, "__rand_int__")); at += DIGITS)
-    for (long key = random() % keys, digit = DIGITS; digit--; key /= 10) request[at - pattern + digit] = '0' + key % 10;
+static void send_request(int socket, const char *pattern, char *request, long keys) {
+  for (const char *match = pattern; (match = strstr(match, "__rand_int__")); match += DIGITS)
+    for (long key = random() % keys, digit = DIGITS; digit--; key /= 10) request[match - pattern + digit] = '0' + key % 10;
   if (write(socket, request, strlen(request)) < 0) err(1, "write");
 }
 
-static int open_to(int port) {
+static int connect_to(int port) {
   struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(port), .sin_addr = {htonl(INADDR_LOOPBACK)}};
-  int opened = socket(AF_INET, SOCK_STREAM, 0), yes = 1;
+  int fd = socket(AF_INET, SOCK_STREAM, 0), yes = 1;
   char pong[7];
-  if (connect(opened, (struct sockaddr *)&address, sizeof address)) err(1, "connect");
-  setsockopt(opened, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
-  if (write(opened, "PING\r\n", 6) < 0 || recv(opened, pong, sizeof pong, MSG_WAITALL) < 0) err(1, "PING");
-  return opened;
+  if (connect(fd, (struct sockaddr *)&address, sizeof address)) err(1, "connect");
+  setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
+  if (write(fd, "PING\r\n", 6) < 0 || recv(fd, pong, sizeof pong, MSG_WAITALL) < 0) err(1, "PING");
+  return fd;
 }
 
 static int ascending(const void *a, const void *b) { return (*(int64_t *)a > *(int64_t *)b) - (*(int64_t *)a < *(int64_t *)b); }
 
-int main(int count, char **words) {
-  if (count < 6) errx(2, "usage: paced RATE REQUESTS KEYS REQUEST PORT...");
-  long requests = atol(words[2]), keys = atol(words[3]), sent = 0;
-  char *request = strdup(words[4]);
+int main(int argc, char **argv) {
+  if (argc < 6) errx(2, "usage: paced RATE REQUESTS KEYS REQUEST PORT...");
+  long requests = atol(argv[2]), keys = atol(argv[3]), sent = 0;
+  char *request = strdup(argv[4]);
   int events = epoll_create1(0), timer = timerfd_create(CLOCK_MONOTONIC, 0);
-  rate = atol(words[1]);
-  took = calloc(requests, sizeof *took);
-  for (int at = 0; at < CLIENTS; at++) {
-    clients[at] = (struct client){.socket = open_to(atoi(words[5 + at % (count - 5)])), .awaited = at, .lines = 1};
-    epoll_ctl(events, EPOLL_CTL_ADD, clients[at].socket, &(struct epoll_event){EPOLLIN, {.u32 = at}});
+  rate = atol(argv[1]);
+  latencies = calloc(requests, sizeof *latencies);
+  for (int i = 0; i < CLIENTS; i++) {
+    clients[i] = (struct client){.socket = connect_to(atoi(argv[5 + i % (argc - 5)])), .awaited = i, .lines = 1};
+    epoll_ctl(events, EPOLL_CTL_ADD, clients[i].socket, &(struct epoll_event){EPOLLIN, {.u32 = i}});
   }
   epoll_ctl(events, EPOLL_CTL_ADD, timer, &(struct epoll_event){EPOLLIN, {.u32 = TIMER}});
-  srandom(began = now());
+  srandom(start_ns = now());
   timerfd_settime(timer, 0, &(struct itimerspec){{0, TICK_NS}, {0, TICK_NS}}, NULL);
-  while (answered < requests) {
+  while (completed < requests) {
     struct epoll_event ready[CLIENTS + 1];
-    for (int64_t until = now(); sent < requests && due(sent) <= until; sent++) ask(clients[sent % CLIENTS].socket, words[4], request, keys);
-    for (int at = epoll_wait(events, ready, CLIENTS + 1, -1); at-- > 0;) {
+    for (int64_t until = now(); sent < requests && scheduled_ns(sent) <= until; sent++) send_request(clients[sent % CLIENTS].socket, argv[4], request, keys);
+    for (int i = epoll_wait(events, ready, CLIENTS + 1, -1); i-- > 0;) {
       uint64_t ticks;
-      if (ready[at].data.u32 != TIMER) receive(&clients[ready[at].data.u32]);
+      if (ready[i].data.u32 != TIMER) receive(&clients[ready[i].data.u32]);
       else if (read(timer, &ticks, sizeof ticks) < 0) err(1, "timer");
     }
   }
-  qsort(took, requests, sizeof *took, ascending);
-  printf("%f %f %f\n", took[requests / 2] / 1e6, took[requests * 99 / 100] / 1e6, took[requests * 999 / 1000] / 1e6);
+  qsort(latencies, requests, sizeof *latencies, ascending);
+  printf("%f %f %f\n", latencies[requests / 2] / 1e6, latencies[requests * 99 / 100] / 1e6, latencies[requests * 999 / 1000] / 1e6);
 }

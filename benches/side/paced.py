@@ -1,4 +1,4 @@
-"""Requests at a fixed rate, by paced.c."""
+"""Generates load at a fixed rate, using the open-loop client in paced.c."""
 
 import functools
 import os
@@ -8,7 +8,7 @@ import tempfile
 from . import client, measure
 
 VALUE = "x" * 64
-# As redis-benchmark sends them.
+# The same commands that redis-benchmark sends.
 COMMANDS = {
     "set": f"SET key:__rand_int__ {VALUE}",
     "get": "GET key:__rand_int__",
@@ -26,8 +26,8 @@ COMMANDS = {
 
 
 @functools.cache
-def compiled():
-    """A directory with the program, until this one ends."""
+def build_client():
+    """Compiles paced.c once. Returns the temporary directory with the binary, which is deleted at exit."""
     directory = tempfile.TemporaryDirectory(prefix="gyre-bench-")
     source = os.path.join(os.path.dirname(__file__), "paced.c")
     subprocess.run(["cc", "-O2", "-Wall", "-o", os.path.join(directory.name, "paced"), source], check=True)
@@ -35,10 +35,10 @@ def compiled():
 
 
 def run(ports, pids, test, rate, seconds, keys):
-    """Asks `ports` so many times a second in all. Answers latencies, and the processor time of `pids` for a request."""
+    """Sends `rate` requests per second, spread over `ports`. Returns latency percentiles, and the CPU time of `pids` per request."""
     requests, request = round(rate * seconds), client.request(*COMMANDS[test].split()).decode()
-    command = [os.path.join(compiled().name, "paced"), *map(str, (round(rate), requests, keys, request, *ports))]
+    command = [os.path.join(build_client().name, "paced"), *map(str, (round(rate), requests, keys, request, *ports))]
     before = measure.cpu_seconds(pids)
     latencies = map(float, subprocess.check_output(command, timeout=measure.RUN_TIMEOUT_SECONDS).split())
-    spent_us = (measure.cpu_seconds(pids) - before) / requests * 1e6
-    return dict(zip(("p50 ms", "p99 ms", "p99.9 ms", "CPU µs"), (*latencies, spent_us)))
+    cpu_us = (measure.cpu_seconds(pids) - before) / requests * 1e6
+    return dict(zip(("p50 ms", "p99 ms", "p99.9 ms", "CPU µs"), (*latencies, cpu_us)))

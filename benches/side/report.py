@@ -1,4 +1,4 @@
-"""Medians, ratios, the table, and the picture."""
+"""Aggregates benchmark results, and renders them as tables and an SVG chart."""
 
 from html import escape
 from statistics import median
@@ -6,11 +6,11 @@ from statistics import median
 from .systems import REFERENCES
 
 FIELDS = ("rps", "p50_ms", "p99_ms", "cpu_seconds_per_million", "context_switches_per_million")
-COLOURS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8484d", "#3aa6a6")
+COLORS = ("#8a8f98", "#555a63", "#2f6fb3", "#d9822b", "#5a9e6f", "#9a5fb4", "#b8484d", "#3aa6a6")
 
 
-def summarise(rounds, systems, cases):
-    """Rounds to one entry per case and system: medians, and the ratio of throughput to the faster reference."""
+def summarize(rounds, systems, cases):
+    """Returns one entry per case and system, with the medians of all rounds and the throughput relative to the faster reference server."""
     summary = []
     for test, pipeline in cases:
         entries = []
@@ -28,7 +28,7 @@ def summarise(rounds, systems, cases):
 
 
 def table(summary, titles, peaks):
-    """The summary for people."""
+    """Formats the summary as a plain-text table."""
     head = ["test", "P", "system", "op/s", "min–max", "ratio", "p50 ms", "p99 ms", "CPU s/M", "switches/M"]
     rows = [head]
     for entry in summary:
@@ -52,12 +52,12 @@ def table(summary, titles, peaks):
 
 
 def medians(runs):
-    """Of each figure that `runs` have."""
+    """Returns the median of each metric over `runs`."""
     return {name: median(run[name] for run in runs) for name in runs[0]}
 
 
 def markdown(rows):
-    """A table of `rows`, which have the same keys."""
+    """Formats `rows`, which are dicts with the same keys, as a Markdown table."""
     def cell(value):
         return value if isinstance(value, str) else f"{value:,}" if isinstance(value, int) else f"{value:.2f}"
 
@@ -66,7 +66,7 @@ def markdown(rows):
 
 
 def chart(summary, titles, subtitle):
-    """Throughput by case and system as an SVG, with the ratio on each bar."""
+    """Renders throughput by case and system as an SVG bar chart, with the ratio above each bar."""
     cases = list(dict.fromkeys((entry["test"], entry["pipeline"]) for entry in summary))
     systems = list(dict.fromkeys(entry["system"] for entry in summary))
     panels = list(dict.fromkeys(pipeline for _, pipeline in cases))
@@ -75,10 +75,10 @@ def chart(summary, titles, subtitle):
     tests = list(dict.fromkeys(test for test, _ in cases))
     width = max(left + group * len(tests) + 20, 560)
     top = 64 + 18 * len(systems)
-    parts = [text(12, 24, "redis-benchmark: operations a second", 15, "bold"), text(12, 42, subtitle, 11)]
+    parts = [text(12, 24, "redis-benchmark: operations per second", 15, "bold"), text(12, 42, subtitle, 11)]
     for index, system in enumerate(systems):
         y = 58 + 18 * index
-        parts.append(f'<rect x="12" y="{y}" width="12" height="12" fill="{COLOURS[index % len(COLOURS)]}"/>')
+        parts.append(f'<rect x="12" y="{y}" width="12" height="12" fill="{COLORS[index % len(COLORS)]}"/>')
         parts.append(text(30, y + 10, titles[system], 12))
     for number, pipeline in enumerate(panels):
         base = top + panel_height * number + height + 40
@@ -90,22 +90,22 @@ def chart(summary, titles, subtitle):
             parts.append(f'<path d="M{left - 6} {y:.1f}H{width - 14}" stroke="#ddd"/>')
             parts.append(text(left - 10, y + 4, f"{highest * step / 4 / 1000:.0f} k", 11, anchor="end"))
         for entry in entries:
-            place, index = tests.index(entry["test"]), systems.index(entry["system"])
-            tall = height * entry["rps"] / highest
-            x = left + group * place + bar * index
-            colour = COLOURS[index % len(COLOURS)]
-            box = f'x="{x}" y="{base - tall:.1f}" width="{bar - 4}" height="{tall:.1f}"'
-            parts.append(f'<rect {box} fill="{colour}"/>')
+            test_index, index = tests.index(entry["test"]), systems.index(entry["system"])
+            bar_height = height * entry["rps"] / highest
+            x = left + group * test_index + bar * index
+            color = COLORS[index % len(COLORS)]
+            box = f'x="{x}" y="{base - bar_height:.1f}" width="{bar - 4}" height="{bar_height:.1f}"'
+            parts.append(f'<rect {box} fill="{color}"/>')
             if entry["ratio"] is not None and entry["system"] not in REFERENCES:
-                parts.append(text(x + bar / 2 - 2, base - tall - 4, f"{entry['ratio']:.2f}", 11, anchor="middle"))
-        for place, test in enumerate(tests):
-            parts.append(text(left + group * place, base + 16, test.upper(), 12))
-    tall = top + panel_height * len(panels) + 10
-    frame = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{tall}" font-family="sans-serif">'
-    return "\n".join([frame, f'<rect width="{width}" height="{tall}" fill="white"/>', *parts, "</svg>", ""])
+                parts.append(text(x + bar / 2 - 2, base - bar_height - 4, f"{entry['ratio']:.2f}", 11, anchor="middle"))
+        for test_index, test in enumerate(tests):
+            parts.append(text(left + group * test_index, base + 16, test.upper(), 12))
+    total_height = top + panel_height * len(panels) + 10
+    frame = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{total_height}" font-family="sans-serif">'
+    return "\n".join([frame, f'<rect width="{width}" height="{total_height}" fill="white"/>', *parts, "</svg>", ""])
 
 
-def text(x, y, words, size, weight="normal", anchor="start"):
-    """One line of text in an SVG."""
-    look = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}"'
-    return f'<text x="{x:.1f}" y="{y:.1f}" {look}>{escape(words)}</text>'
+def text(x, y, content, size, weight="normal", anchor="start"):
+    """Returns an SVG text element."""
+    style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}"'
+    return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{escape(content)}</text>'

@@ -1,6 +1,6 @@
-"""What is measured against what: redis-server, Valkey, Kvrocks, one Gyre node, three Gyre nodes.
+"""The systems that the benchmarks compare: redis-server, Valkey, Kvrocks, and Gyre with one or three nodes.
 
-Processes are those of compat/harness: each is a child that is remembered and ended by its own pid.
+Servers are started through compat/harness, which tracks each child process and stops it by PID.
 """
 
 import os
@@ -14,7 +14,7 @@ ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 sys.path.insert(0, os.path.join(ROOT, "compat"))
 
 from harness.resp import wait_until  # noqa: E402
-from harness.servers import GyreCluster, Process, answers, free_ports  # noqa: E402
+from harness.servers import GyreCluster, Process, free_ports, responds_to_ping  # noqa: E402
 
 from . import ycsb  # noqa: E402
 
@@ -24,23 +24,23 @@ BATCH_KEYS = 500
 LOAD_TIMEOUT_SECONDS = 120.0
 
 
-# Those of redis-benchmark without arguments, and of YCSB. Ranges are read before the list is emptied.
+# redis-benchmark's default tests, and the YCSB workloads. The LRANGE tests come before the pops, which empty the list.
 TESTS = (
     "ping_inline", "ping_mbulk", "set", "get", "incr", "lpush", "rpush", "lrange_100", "lrange_300", "lrange_500",
     "lrange_600", "lpop", "rpop", "sadd", "hset", "spop", "zadd", "zpopmin", "mset", *ycsb.WORKLOADS,
 )  # fmt: skip
-# What -r spreads over many keys, or over many elements.
-SPREAD = ("set", "get", "incr", "sadd", "hset", "zadd", "mset")
+# Tests in which `redis-benchmark -r` randomizes the key or the element.
+RANDOMIZED_TESTS = ("set", "get", "incr", "sadd", "hset", "zadd", "mset")
 
 
 class Redis:
-    """redis-server as its users run it for durability: append-only file, fsync every second."""
+    """redis-server in its usual durable configuration: an append-only file that is synced every second."""
 
     tests = TESTS
     client_flags = ()
     name, title = "redis", "Redis"
     program = "redis-server"
-    # Of conda-forge, if the program is not one of Debian's.
+    # The conda-forge package to install, for servers that do not come from Debian.
     package = None
     flags = ("--save", "", "--appendonly", "yes", "--appendfsync", "everysec")
 
@@ -57,37 +57,37 @@ class Redis:
             raise
 
     def start(self):
-        """Starts it, again with the data that is there."""
+        """Starts the server, with its existing data if there is any."""
         command = [self.program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir", self.directory, *self.flags]
         self.process = Process(command, os.path.join(self.directory, "log"))
         address = f"127.0.0.1:{self.port}"
-        wait_until(f"{self.title} answers", lambda: answers(address), READY_SECONDS)
+        wait_until(f"{self.title} responds", lambda: responds_to_ping(address), READY_SECONDS)
 
     def restart(self):
-        """Stops it and starts it again."""
-        self.process.end()
+        """Restarts the server."""
+        self.process.stop()
         self.start()
 
     @property
     def pids(self):
-        """Its processes."""
+        """The PID of the server, as a list."""
         return [self.process.child.pid]
 
     def stop(self):
-        """Ends the process and removes its data."""
-        self.process.end()
+        """Stops the server and deletes its data."""
+        self.process.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class Valkey(Redis):
-    """Valkey, likewise."""
+    """Valkey, with the same configuration as Redis."""
 
     name, title = "valkey", "Valkey"
     program, package = "valkey-server", "valkey-server=9.1.0"
 
 
 class Kvrocks(Redis):
-    """Kvrocks, which keeps its data in RocksDB, too, with the caches that `Large` has. It writes a log, and does not sync it."""
+    """Kvrocks, which also stores data in RocksDB, with the same cache sizes as `Large`. Its write-ahead log is not synced."""
 
     name, title = "kvrocks", "Kvrocks, data 10 x caches"
     program, package = "kvrocks", "kvrocks=2.14.0"
@@ -110,31 +110,31 @@ class Gyre:
 
     @property
     def pids(self):
-        """Its processes."""
+        """The PIDs of all nodes."""
         return [process.child.pid for process in self.cluster.processes]
 
     def restart(self):
         """Stops all nodes and starts them again."""
         for process in self.cluster.processes:
-            process.end()
+            process.stop()
         for index in range(self.nodes):
             self.cluster.start(index)
         self.cluster.wait_ready()
 
     def stop(self):
-        """Ends the processes and removes their data."""
+        """Stops all nodes and deletes their data."""
         self.cluster.stop()
 
 
 class One(Gyre):
-    """One node that keeps each key once, with as many workers as it takes by itself."""
+    """A single node with replication factor 1 and an automatically chosen number of workers."""
 
     name, title = "one", "Gyre, 1 node, RF 1"
     flags = ("--replication-factor", "1", "--workers", "0")
 
 
 class Secure(One):
-    """The same by TLS. Keys are loaded without."""
+    """A single node that is benchmarked over TLS. Keys are loaded through the plaintext port."""
 
     name, title = "tls", "Gyre, 1 node, TLS"
     tests = ("set", "get")
@@ -150,7 +150,7 @@ class Secure(One):
 
 
 class Small(One):
-    """The same with less than 1.5 times the memory that Redis takes for a million keys."""
+    """A single node with less than 1.5 times the memory that Redis needs for a million keys."""
 
     name, title = "small", "Gyre, 1 node, memory 360mb"
     flags = (*One.flags, "--memory", "360mb")
@@ -158,7 +158,7 @@ class Small(One):
 
 
 class Large(One):
-    """The same with data ten times as large as the caches, for the million keys of a run that is not told otherwise."""
+    """A single node whose data set, at the default of a million keys, is ten times as large as its caches."""
 
     name, title = "large", "Gyre, 1 node, data 10 x caches"
     flags = (*One.flags, "--row-cache-size", "8mb", "--block-cache-size", "8mb", "--memtable-size", "8mb")
@@ -166,9 +166,9 @@ class Large(One):
 
 
 class Three(Gyre):
-    """Three nodes on this machine, each key on all, QUORUM (the default level).
+    """Three local nodes with replication factor 3, at QUORUM (the default level).
 
-    One worker a node: the three share the cores that one node has for itself in production.
+    Each node has one worker, because the three share the cores that one node would have to itself in production.
     """
 
     name, title = "three", "Gyre, 3 nodes, RF 3, QUORUM"
@@ -177,13 +177,13 @@ class Three(Gyre):
 
 
 SYSTEMS = {system.name: system for system in (Redis, Valkey, Kvrocks, One, Secure, Small, Large, Three)}
-AT_HAND = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
-REFERENCES = ("redis", "valkey") if "valkey" in AT_HAND else ("redis",)
-DEFAULT_SYSTEMS = ("redis", *AT_HAND, "one", "tls", "small", "large", "three")
+AVAILABLE = [kind.name for kind in (Valkey, Kvrocks) if shutil.which("micromamba") or shutil.which(kind.program)]
+REFERENCES = ("redis", "valkey") if "valkey" in AVAILABLE else ("redis",)
+DEFAULT_SYSTEMS = ("redis", *AVAILABLE, "one", "tls", "small", "large", "three")
 
 
 def load(port, keys, value_bytes):
-    """Sets every key that redis-benchmark -r `keys` may ask for, so that each GET hits."""
+    """Sets every key that redis-benchmark -r `keys` may request, so that each GET hits."""
     value = b"x" * value_bytes
     with socket.create_connection(("127.0.0.1", port), LOAD_TIMEOUT_SECONDS) as connection:
         connection.settimeout(LOAD_TIMEOUT_SECONDS)
@@ -205,7 +205,7 @@ def expect_oks(connection, count):
     while len(received) < len(expected):
         part = connection.recv(65536)
         if not part:
-            raise RuntimeError("the server closed the connection while keys were loaded")
+            raise RuntimeError("the server closed the connection while keys were being loaded")
         received += part
         if not expected.startswith(received):
             raise RuntimeError(f"a key could not be loaded: {received[-200:]!r}")

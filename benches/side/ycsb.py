@@ -1,15 +1,15 @@
 """The workloads of YCSB (Cooper et al., 2010), in the commands of its Redis binding.
 
 A record is a hash of ten fields of 100 bytes. An insert is HMSET and ZADD to an index, a read HGETALL, an update HMSET
-of one field. Deviations: redis-benchmark is the client, so keys are uniform and not Zipfian, and each command has
-connections of its own.
+of one field. Deviations: redis-benchmark is the client, so keys are uniform and not Zipfian, and each command uses
+separate connections.
 """
 
 from . import client
 
 RECORDS = 20_000
 VALUE = "x" * 100
-FIELDS = [word for number in range(10) for word in (f"field{number}", VALUE)]
+FIELDS = [arg for number in range(10) for arg in (f"field{number}", VALUE)]
 KEY = "user:__rand_int__"
 READ, UPDATE = ["hgetall", KEY], ["hmset", KEY, "field0", VALUE]
 
@@ -19,7 +19,7 @@ WORKLOADS = {
     "ycsb_b": [(0.95, READ), (0.05, UPDATE)],
     "ycsb_c": [(1.0, READ)],
 }
-"""Each command with its share of requests and of connections."""
+"""For each workload, a list of (share, command). The share applies to both requests and connections."""
 
 
 def load(port):
@@ -27,4 +27,4 @@ def load(port):
     with client.connect(port) as connection:
         for first in range(0, RECORDS, 100):
             requests = (client.request("hmset", f"user:{number:012}", *FIELDS) for number in range(first, first + 100))
-            client.ask(connection, b"".join(requests), b"+OK\r\n" * 100)
+            client.send_and_expect(connection, b"".join(requests), b"+OK\r\n" * 100)

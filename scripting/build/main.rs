@@ -90,7 +90,7 @@ fn compile(patched: &Path, files: &[PathBuf]) -> Result<()> {
             build.compiler("clang").flag("-fsanitize-coverage=inline-8bit-counters,pc-table");
         }
     }
-    // mlua comes after this crate on the linker's command line, so its references would not select any member.
+    // mlua comes after this crate on the linker's command line, so without this the linker would drop the objects that it needs.
     build.link_lib_modifier("+whole-archive").try_compile("gyre_lua")?;
     Ok(())
 }

@@ -24,10 +24,10 @@
  * lua_State. Must match `Counters` in src/meter.rs.
  */
 typedef struct gyre_Counters {
-  ptrdiff_t instructions; /* left until the next pause */
-  ptrdiff_t work;         /* units of a few nanoseconds left until the next pause */
+  ptrdiff_t instructions; /* VM instructions left until the next pause */
+  ptrdiff_t work;         /* work units (a few nanoseconds each) left until the next pause */
   _Bool is_stopped;
-  _Bool is_protected;     /* whether mlua expects that an API call raises a memory error */
+  _Bool is_protected;     /* whether mlua can handle a memory error from the current API call */
   const void *meter;      /* NULL while no interpreter runs */
   void (*pause)(const void *meter);
   _Bool (*grow_heap)(const void *meter, size_t bytes);
@@ -37,7 +37,7 @@ extern __thread gyre_Counters gyre_counters __attribute__((tls_model("initial-ex
 
 #define gyre_unlikely(condition) __builtin_expect(!!(condition), 0)
 
-/* Counts work, and pauses when it is due. A pause only switches stacks, so this is safe at any point. */
+/* Counts work, and pauses when the budget is used up. A pause only switches stacks, so this is safe at any point. */
 #define gyre_charge(units) (gyre_unlikely((gyre_counters.work -= (ptrdiff_t)(units)) < 0) ? gyre_pause() : (void)0)
 
 #define gyre_must_stop() gyre_unlikely(gyre_counters.is_stopped && gyre_counters.is_protected)

@@ -1,11 +1,11 @@
-//! Tells the program where the sources of RocksDB and the headers that these include are.
+//! Passes the locations of the RocksDB sources and of the LZ4 and Zstandard headers to `src/main.rs`.
 
 fn main() {
-    for of in ["ROCKSDB_CARGO_MANIFEST_DIR", "LZ4_INCLUDE", "ZSTD_INCLUDE"] {
-        let place =
-            std::env::var(format!("DEP_{of}")).unwrap_or_else(|_| panic!("a dependency names DEP_{of}"));
-        println!("cargo::rustc-env={of}={place}");
+    for name in ["ROCKSDB_CARGO_MANIFEST_DIR", "LZ4_INCLUDE", "ZSTD_INCLUDE"] {
+        let path =
+            std::env::var(format!("DEP_{name}")).unwrap_or_else(|_| panic!("no dependency set DEP_{name}"));
+        println!("cargo::rustc-env={name}={path}");
     }
-    let target = std::env::var("TARGET").expect("cargo sets it");
+    let target = std::env::var("TARGET").expect("Cargo sets TARGET");
     println!("cargo::rustc-env=TARGET={target}");
 }

@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
-"""A model of read-modify-writes: one key on three replicas, blind SETs, APPENDs led by any node, reads.
+"""An executable model of the compare-and-set protocol for read-modify-writes (RMWs). See docs/decisions/serial-changes.md.
 
-Random histories with any order of messages, skewed clocks, lost links, and nodes that stop and come back (they keep rows, and lose
-locks and marks). Each is checked for linearizability (Wing and Gong). What is allowed beyond that is in `linear`. Why the protocol is
-as it is: docs/decisions/serial-changes.md. Not in the model: levels, stand-ins, counters, more than three replicas.
+It models one key on three replicas, with blind SETs, reads, and APPENDs for which any node may act as primary. Random histories have
+arbitrary message order, clock skew, lost messages, and node restarts, which keep rows but lose locks and marks. Each history is checked for
+linearizability (Wing and Gong), with the two exceptions described in `is_linearizable`. Not modeled: consistency levels, fallback
+replicas, counters, and more than three replicas.
 
-    tests/models/changes.py            no history may be wrong, and with each of the bugs some must be
-    tests/models/changes.py BUG SEED   one history
+    tests/models/rmw.py            check that all histories pass, and that each planted bug is detected
+    tests/models/rmw.py BUG SEED   print one history
 """
 
 import random
@@ -14,304 +15,321 @@ import sys
 
 NODES = range(3)
 HISTORIES = 20_000
-# Each must show within HISTORIES.
+# Planted bugs. Each must cause a violation within HISTORIES histories.
 BUGS = {
-    "accepts-anything": "a replica accepts a row whatever it holds",
-    "leader-first": "the leader stores its row before anybody has accepted it",
-    "unlocked": "a replica compares and stores without the lock of the key",
-    "unmarked": "a change leaves no mark, so that no write hears of it",
-    "overtaken": "a write that is told so does not come again",
-    "once": "it comes again once only",
+    "accepts-any-row": "a replica accepts a row without comparing its own",
+    "primary-first": "the primary stores its row before a replica has accepted it",
+    "unlocked": "a replica compares and stores without locking the key",
+    "unmarked": "an RMW does not mark the key, so concurrent SETs are not retried",
+    "superseded-ignored": "a SET that may have been superseded is not retried",
+    "retried-once": "a SET that RMWs keep superseding is retried only once",
 }
 BUG = ""
 
 
 class World:
-    def __init__(self, seed):
-        self.r = random.Random(seed)
-        r = self.r
-        self.skew = [r.choice([0, 0, 30, 60]) for _ in NODES]
-        self.rep = [((0, 0), ()) for _ in NODES]
-        self.clock, self.mark, self.changed = [0] * 3, [0] * 3, [0] * 3
-        self.holder, self.queue = [None] * 3, [[] for _ in NODES]
-        self.boot = [0] * 3
-        self.now, self.events, self.history = 0, [], []
-        self.faults = r.choice([0, 0, 1, 2])
+    """Three nodes and the network between them. `run` generates one random history from the seed.
 
-    # -- messages: each brings its sender's clock; one that is lost tells its sender's waiting operation so
-    def send(self, a, b, f, *args, lost=None):
-        boot_a, boot_b, clock = self.boot[a], self.boot[b], self.clock[a]
+    A row is `(version, value)`, a version is `(timestamp, node)`, and a value is a tuple of the IDs of the operations that wrote it.
+    A node's `mark` is an upper bound on the timestamps of the writes that it has seen, and `rmw_mark` is the same for RMWs only.
+    """
+    def __init__(self, seed):
+        self.rng = random.Random(seed)
+        rng = self.rng
+        self.skew = [rng.choice([0, 0, 30, 60]) for _ in NODES]
+        self.rows = [((0, 0), ()) for _ in NODES]
+        self.clock, self.mark, self.rmw_mark = [0] * 3, [0] * 3, [0] * 3
+        self.lock_holder, self.lock_queue = [None] * 3, [[] for _ in NODES]
+        self.incarnation = [0] * 3
+        self.now, self.events, self.history = 0, [], []
+        self.faults = rng.choice([0, 0, 1, 2])
+
+    # -- Messages
+    def send(self, source, target, callback, *args, lost=None):
+        """Runs `callback` on `target` later, and advances its clock to the sender's. If the message is lost, runs `lost` on `source`."""
+        source_incarnation, target_incarnation, clock = self.incarnation[source], self.incarnation[target], self.clock[source]
 
         def arrive():
-            if self.boot[b] != boot_b or a != b and self.faults and self.r.random() < 0.05:
+            if self.incarnation[target] != target_incarnation or source != target and self.faults and self.rng.random() < 0.05:
                 if lost:
-                    self.events.append((a, boot_a, lost))
+                    self.events.append((source, source_incarnation, lost))
                 return
-            self.clock[b] = max(self.clock[b], clock)
-            f(*args)
+            self.clock[target] = max(self.clock[target], clock)
+            callback(*args)
 
         self.events.append((None, 0, arrive))
 
-    def local(self, n, f, *args):
-        self.events.append((n, self.boot[n], lambda: f(*args)))
+    def local(self, node, callback, *args):
+        self.events.append((node, self.incarnation[node], lambda: callback(*args)))
 
-    def stamp(self, n):
-        self.clock[n] = max(self.clock[n] + 1, self.now + self.skew[n])
-        return (self.clock[n], n)
+    def next_version(self, node):
+        self.clock[node] = max(self.clock[node] + 1, self.now + self.skew[node])
+        return (self.clock[node], node)
 
-    def put(self, n, row):
-        """Stores a row. Answers whether something newer may have been there by then: 2 if a change."""
-        is_overtaken = 2 if self.changed[n] >= row[0][0] else int(self.mark[n] >= row[0][0])
-        if row[0] > self.rep[n][0]:
-            self.rep[n] = row
-        self.mark[n] = max(self.mark[n], row[0][0])
-        return is_overtaken
+    def put(self, node, row):
+        """Stores a row. Returns 2 if an RMW may have superseded it, 1 if another write may have, and otherwise 0."""
+        superseded = 2 if self.rmw_mark[node] >= row[0][0] else int(self.mark[node] >= row[0][0])
+        if row[0] > self.rows[node][0]:
+            self.rows[node] = row
+        self.mark[node] = max(self.mark[node], row[0][0])
+        return superseded
 
-    def done(self, h, value):
-        h["end"], h["ret"] = self.now, value
+    def complete(self, op, value):
+        op["end"], op["result"] = self.now, value
 
-    # -- the lock of the key on node n
-    def lock(self, n, who, f, may_wait=True):
-        if self.holder[n] is None:
-            self.holder[n] = who
-            f()
+    # -- The key's lock on each node
+    def lock(self, node, owner, callback, may_wait=True):
+        if self.lock_holder[node] is None:
+            self.lock_holder[node] = owner
+            callback()
             return True
         if may_wait:
-            self.queue[n].append((who, f))
+            self.lock_queue[node].append((owner, callback))
         return may_wait
 
-    def unlock(self, n, who):
-        if self.holder[n] != who:
+    def unlock(self, node, owner):
+        if self.lock_holder[node] != owner:
             return
-        self.holder[n] = None
-        if self.queue[n]:
-            who, f = self.queue[n].pop(0)
-            self.holder[n] = who
-            self.local(n, f)
+        self.lock_holder[node] = None
+        if self.lock_queue[node]:
+            owner, callback = self.lock_queue[node].pop(0)
+            self.lock_holder[node] = owner
+            self.local(node, callback)
 
     # -- SET
-    def set(self, c, h, tries=0):
-        row, begun = (self.stamp(c), (h["x"],)), self.now
-        state = {"acks": 0, "newer": 0, "over": False}
-        boot = self.boot[c]
+    def set(self, coordinator, op, tries=0):
+        row, started = (self.next_version(coordinator), (op["id"],)), self.now
+        state = {"acks": 0, "newer": 0, "finished": False}
+        incarnation = self.incarnation[coordinator]
 
-        def answer(newer):
-            if state["over"] or self.boot[c] != boot:
+        def on_reply(newer):
+            if state["finished"] or self.incarnation[coordinator] != incarnation:
                 return
             state["acks"] += 1
             state["newer"] = max(state["newer"], newer)
             if state["acks"] == 2:
-                state["over"] = True
-                by_change = state["newer"] == 2 and BUG != "once"
-                if (by_change or state["newer"] and tries == 0) and BUG != "overtaken":
-                    # Ahead of what changes are stamped until it has arrived.
-                    self.clock[c] += self.now - begun if by_change else 0
-                    self.set(c, h, tries + 1)
+                state["finished"] = True
+                by_rmw = state["newer"] == 2 and BUG != "retried-once"
+                if (by_rmw or state["newer"] and tries == 0) and BUG != "superseded-ignored":
+                    # Advance the clock by one round trip, so that the retry is newer than RMWs that start while it is in flight.
+                    self.clock[coordinator] += self.now - started if by_rmw else 0
+                    self.set(coordinator, op, tries + 1)
                 else:
-                    self.done(h, None)
+                    self.complete(op, None)
 
-        for n in NODES:
-            self.send(c, n, lambda n=n: self.send(n, c, answer, self.put(n, row)))
+        for node in NODES:
+            self.send(coordinator, node, lambda node=node: self.send(node, coordinator, on_reply, self.put(node, row)))
 
-    # -- a change
-    def change(self, L, h, tries=0):
-        who = (L, h["x"], tries)
-        self.lock(L, who, lambda: self.begin(L, h, who, tries))
+    # -- APPEND, a read-modify-write
+    def rmw(self, primary, op, tries=0):
+        owner = (primary, op["id"], tries)
+        self.lock(primary, owner, lambda: self.propose(primary, op, owner, tries))
 
-    def begin(self, L, h, who, tries):
-        v = self.stamp(L)
+    def propose(self, primary, op, owner, tries):
+        version = self.next_version(primary)
         if BUG != "unmarked":
-            self.mark[L] = self.changed[L] = max(self.mark[L], v[0])
-        base = self.rep[L]
-        row = (v, base[1] + (h["x"],))
-        if BUG == "leader-first":
-            self.put(L, row)
-        others = [n for n in NODES if n != L]
-        state = {"apart": 0, "lost": 0, "ok": False}
+            self.mark[primary] = self.rmw_mark[primary] = max(self.mark[primary], version[0])
+        base = self.rows[primary]
+        row = (version, base[1] + (op["id"],))
+        if BUG == "primary-first":
+            self.put(primary, row)
+        others = [node for node in NODES if node != primary]
+        state = {"conflicts": 0, "lost": 0, "ok": False}
 
-        boot = self.boot[L]
+        incarnation = self.incarnation[primary]
 
-        def settle():
-            if self.boot[L] != boot or state["ok"] or state["apart"] + state["lost"] < 2:
+        def retry_or_abort():
+            if self.incarnation[primary] != incarnation or state["ok"] or state["conflicts"] + state["lost"] < 2:
                 return
             if state["lost"] or tries > 4:
-                # Nobody knows whether it is stored there.
-                return self.unlock(L, who)
-            self.read(L, None, lambda _: (self.unlock(L, who), self.change(L, h, tries + 1)), lambda: self.unlock(L, who))
+                # Give up without a reply. After a lost message, the row may or may not be stored on that replica.
+                return self.unlock(primary, owner)
+            self.read(primary, None, lambda _: (self.unlock(primary, owner), self.rmw(primary, op, tries + 1)), lambda: self.unlock(primary, owner))
 
         def lost():
             state["lost"] += 1
-            settle()
+            retry_or_abort()
 
-        def answer(n, is_same):
-            if self.boot[L] != boot:
+        def on_reply(node, matches):
+            if self.incarnation[primary] != incarnation:
                 return
-            if is_same:
+            if matches:
                 if not state["ok"]:
                     state["ok"] = True
-                    self.put(L, row)
-                    self.unlock(L, who)
-                    self.done(h, row[1])
+                    self.put(primary, row)
+                    self.unlock(primary, owner)
+                    self.complete(op, row[1])
             else:
-                state["apart"] += 1
-                settle()
+                state["conflicts"] += 1
+                retry_or_abort()
 
-        for n in others:
-            self.send(L, n, lambda n=n: self.store_if(n, L, base, row, answer, lost), lost=lost)
+        for node in others:
+            self.send(primary, node, lambda node=node: self.compare_and_set(node, primary, base, row, on_reply, lost), lost=lost)
 
-    def store_if(self, n, L, base, row, answer, lost):
-        who = (n, "serve", self.now, row[0])
+    def compare_and_set(self, node, primary, base, row, on_reply, lost):
+        owner = (node, "serve", self.now, row[0])
 
         def compare():
-            is_same = self.rep[n][0] == base[0] and (self.mark[n] < row[0][0] or BUG == "unmarked")
-            if is_same or BUG == "accepts-anything":
-                self.put(n, row)
-                self.changed[n] = max(self.changed[n], row[0][0])
-            self.unlock(n, who)
-            self.send(n, L, answer, n, is_same or BUG == "accepts-anything", lost=lost)
+            matches = self.rows[node][0] == base[0] and (self.mark[node] < row[0][0] or BUG == "unmarked")
+            if matches or BUG == "accepts-any-row":
+                self.put(node, row)
+                self.rmw_mark[node] = max(self.rmw_mark[node], row[0][0])
+            self.unlock(node, owner)
+            self.send(node, primary, on_reply, node, matches or BUG == "accepts-any-row", lost=lost)
 
         if BUG == "unlocked":
             return compare()
-        # Who comes first among the replicas waits; a later one is refused, so that nobody waits in a circle.
-        if not self.lock(n, who, compare, may_wait=L < n):
-            self.send(n, L, answer, n, False, lost=lost)
+        # To prevent deadlock, a proposal waits for the lock only if its primary precedes this replica. Otherwise it is rejected.
+        if not self.lock(node, owner, compare, may_wait=primary < node):
+            self.send(node, primary, on_reply, node, False, lost=lost)
 
-    # -- a read, as it always was: two that agree, or what is merged from them once two hold it
-    def read(self, c, h, then=None, failed=None):
-        asked = self.r.sample(list(NODES), 2)
-        if then:
-            asked = [c, self.r.choice([n for n in NODES if n != c])]
-        got, over = {}, []
-        boot = self.boot[c]
+    # -- Quorum read with blocking read repair: returns the newer of two replicas' rows, once both hold it
+    def read(self, coordinator, op, on_success=None, on_failure=None):
+        replicas = self.rng.sample(list(NODES), 2)
+        if on_success:
+            replicas = [coordinator, self.rng.choice([node for node in NODES if node != coordinator])]
+        replies, finished = {}, []
+        incarnation = self.incarnation[coordinator]
 
         def lost():
-            if not over and self.boot[c] == boot:
-                over.append(1)
-                if failed:
-                    failed()
+            if not finished and self.incarnation[coordinator] == incarnation:
+                finished.append(1)
+                if on_failure:
+                    on_failure()
 
         def finish(row):
-            over.append(1)
-            if h:
-                self.done(h, row[1])
-            if then:
-                then(row)
+            finished.append(1)
+            if op:
+                self.complete(op, row[1])
+            if on_success:
+                on_success(row)
 
-        def answer(n, row):
-            got[n] = row
-            if len(got) < 2 or over or self.boot[c] != boot:
+        def on_reply(node, row):
+            replies[node] = row
+            if len(replies) < 2 or finished or self.incarnation[coordinator] != incarnation:
                 return
-            newest = max(got.values())
-            lacking = [n for n in got if got[n] != newest]
-            if not lacking:
+            newest = max(replies.values())
+            stale = [node for node in replies if replies[node] != newest]
+            if not stale:
                 return finish(newest)
-            n = lacking[0]
-            self.send(c, n, lambda: (self.put(n, newest), self.send(n, c, lambda: over or self.boot[c] != boot or finish(newest), lost=lost)), lost=lost)
+            node = stale[0]
+            self.send(
+                coordinator,
+                node,
+                lambda: (
+                    self.put(node, newest),
+                    self.send(node, coordinator, lambda: finished or self.incarnation[coordinator] != incarnation or finish(newest), lost=lost),
+                ),
+                lost=lost,
+            )
 
-        for n in asked:
-            self.send(c, n, lambda n=n: self.send(n, c, answer, n, self.rep[n], lost=lost), lost=lost)
+        for node in replicas:
+            self.send(coordinator, node, lambda node=node: self.send(node, coordinator, on_reply, node, self.rows[node], lost=lost), lost=lost)
 
-    def crash(self, n):
-        self.boot[n] += 1
-        self.holder[n], self.queue[n] = None, []
-        # A node begins at the clock it had made durable, ahead of all it has stamped.
-        self.clock[n] += 5
-        self.mark[n] = self.changed[n] = self.clock[n]
+    def crash(self, node):
+        self.incarnation[node] += 1
+        self.lock_holder[node], self.lock_queue[node] = None, []
+        # A node restarts from its clock's persisted upper bound, which is ahead of every version that it has assigned.
+        self.clock[node] += 5
+        self.mark[node] = self.rmw_mark[node] = self.clock[node]
 
     def run(self):
-        r = self.r
-        for x in range(r.choice([4, 5, 6, 7])):
-            self.events.append((None, 0, (r.choice(["set", "app", "app", "read"]), x)))
+        rng = self.rng
+        for op_id in range(rng.choice([4, 5, 6, 7])):
+            self.events.append((None, 0, (rng.choice(["set", "append", "append", "read"]), op_id)))
         if self.faults == 2:
             self.events.append((None, 0, "crash"))
         for _ in range(3000):
             if not self.events:
                 break
             self.now += 1
-            i = r.randrange(len(self.events)) if r.random() < 0.7 else 0
-            node, boot, event = self.events.pop(i)
-            if node is not None and self.boot[node] != boot:
+            i = rng.randrange(len(self.events)) if rng.random() < 0.7 else 0
+            node, incarnation, event = self.events.pop(i)
+            if node is not None and self.incarnation[node] != incarnation:
                 continue
             if event == "crash":
-                if r.random() < 0.8:
+                if rng.random() < 0.8:
                     self.events.append((None, 0, event))
                 else:
-                    self.crash(r.randrange(3))
+                    self.crash(rng.randrange(3))
             elif isinstance(event, tuple):
-                if r.random() < 0.7:
+                if rng.random() < 0.7:
                     self.events.append((None, 0, event))
                     continue
-                kind, x = event
-                h = {"kind": kind, "x": x, "start": self.now, "end": None, "ret": None}
-                self.history.append(h)
-                n = r.randrange(3)
+                kind, op_id = event
+                op = {"kind": kind, "id": op_id, "start": self.now, "end": None, "result": None}
+                self.history.append(op)
+                node = rng.randrange(3)
                 if kind == "set":
-                    self.set(n, h)
-                elif kind == "app":
-                    self.change(n if r.random() < 0.5 else 0, h)
+                    self.set(node, op)
+                elif kind == "append":
+                    self.rmw(node if rng.random() < 0.5 else 0, op)
                 else:
-                    self.read(n, h)
+                    self.read(node, op)
             else:
                 event()
         return self.history
 
 
-def linear(history):
-    """Whether some order explains the history. Allowed beyond it: a SET may take effect twice while it is under way; and a read may
-    show a write that has no answer yet, which then need not have taken effect."""
-    never = 10**9
-    ops = [dict(h, end=h["end"] or never, opt=False) for h in history]
-    ops += [dict(h, opt=True) for h in ops if h["kind"] == "set"]
-    for h in history:
-        if h["kind"] == "read" and h["end"] and h["ret"]:
-            writer = next(w for w in history if w["kind"] != "read" and w["x"] == h["ret"][-1])
-            if (writer["end"] or never) >= h["start"]:
-                ops = [o for o in ops if not (o["kind"] == "read" and o["x"] == h["x"])]
-    seen = set()
+def is_linearizable(history):
+    """Returns whether some sequential order explains the history, with two exceptions to strict linearizability.
 
-    def go(left, value):
-        must = [i for i in left if not ops[i]["opt"]]
-        if all(ops[i]["end"] == never for i in must):
+    A SET may take effect twice while it is in progress. A read may return an unacknowledged write that never takes effect.
+    """
+    never = 10**9
+    ops = [dict(op, end=op["end"] or never, optional=False) for op in history]
+    ops += [dict(op, optional=True) for op in ops if op["kind"] == "set"]
+    for op in history:
+        if op["kind"] == "read" and op["end"] and op["result"]:
+            writer = next(other for other in history if other["kind"] != "read" and other["id"] == op["result"][-1])
+            if (writer["end"] or never) >= op["start"]:
+                ops = [other for other in ops if not (other["kind"] == "read" and other["id"] == op["id"])]
+    visited = set()
+
+    def search(remaining, value):
+        required = [i for i in remaining if not ops[i]["optional"]]
+        if all(ops[i]["end"] == never for i in required):
             return True
-        if (left, value) in seen:
+        if (remaining, value) in visited:
             return False
-        seen.add((left, value))
-        first = min(ops[i]["end"] for i in must)
-        for i in left:
-            h = ops[i]
-            if h["start"] > first:
+        visited.add((remaining, value))
+        earliest_end = min(ops[i]["end"] for i in required)
+        for i in remaining:
+            op = ops[i]
+            if op["start"] > earliest_end:
                 continue
-            new = (h["x"],) if h["kind"] == "set" else value + (h["x"],) if h["kind"] == "app" else value
-            if h["end"] < never and h["kind"] != "set" and h["ret"] != new:
+            new_value = (op["id"],) if op["kind"] == "set" else value + (op["id"],) if op["kind"] == "append" else value
+            if op["end"] < never and op["kind"] != "set" and op["result"] != new_value:
                 continue
-            rest = frozenset(j for j in left if j != i and not (ops[j]["opt"] and ops[j]["end"] < h["start"]))
-            if go(rest, new):
+            rest = frozenset(j for j in remaining if j != i and not (ops[j]["optional"] and ops[j]["end"] < op["start"]))
+            if search(rest, new_value):
                 return True
         return False
 
-    return go(frozenset(range(len(ops))), ())
+    return search(frozenset(range(len(ops))), ())
 
 
-def wrong(histories):
-    """The seed of the first history that no order explains."""
-    return next((seed for seed in range(histories) if not linear(World(seed).run())), None)
+def first_violation(histories):
+    """Returns the first seed below `histories` whose history is not linearizable, or None."""
+    return next((seed for seed in range(histories) if not is_linearizable(World(seed).run())), None)
 
 
 def main():
-    """Runs the model as it is, then with each bug."""
+    """Checks the correct protocol, and then each planted bug."""
     global BUG
     if len(sys.argv) > 2:
-        BUG, history = sys.argv[1], World(int(sys.argv[2])).run()
-        sys.exit("\n".join(["right" if linear(history) else "wrong", *map(str, history)]))
-    seed = wrong(HISTORIES)
+        BUG = sys.argv[1]
+        history = World(int(sys.argv[2])).run()
+        sys.exit("\n".join(["linearizable" if is_linearizable(history) else "not linearizable", *map(str, history)]))
+    seed = first_violation(HISTORIES)
     if seed is not None:
-        sys.exit(f"history {seed} is wrong")
-    print(f"{HISTORIES:,} histories hold")
-    for BUG, what in BUGS.items():
-        seed = wrong(HISTORIES)
+        sys.exit(f"history {seed} is not linearizable")
+    print(f"{HISTORIES:,} histories are linearizable")
+    for BUG, description in BUGS.items():
+        seed = first_violation(HISTORIES)
         if seed is None:
-            sys.exit(f"nobody notices that {what}")
-        print(f"history {seed} shows that {what}")
+            sys.exit(f"planted bug not detected: {description}")
+        print(f"history {seed} detects the planted bug: {description}")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,8 @@
-//! Compiles RocksDB into `librocksdb.a` in the directory that is named: `gyre-rocksdb DIRECTORY`.
+//! Compiles RocksDB into `DIRECTORY/librocksdb.a`. Usage: `gyre-rocksdb DIRECTORY`.
 //!
-//! The sources are those of the crate `librocksdb-sys`, with the settings of its build script. They are put together into one file
-//! a folder or so, as RocksDB's own Makefile does for its target `unity`: most of the time went into the same headers.
+//! Uses the sources and the compiler settings of the `librocksdb-sys` crate. Like the `unity` target of RocksDB's
+//! Makefile, it combines sources into large translation units, here about one per directory. Compiling them
+//! individually spends most of the time parsing the same headers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -11,8 +12,8 @@ use std::{env, fs, process, thread};
 const CRATE: &str = env!("ROCKSDB_CARGO_MANIFEST_DIR");
 const TARGET: &str = env!("TARGET");
 
-/// Which sources make one file, by the beginning of their path (the first that fits), and how far they are optimised: little where
-/// a request never comes by.
+/// The path prefix and the optimization level of each translation unit. A source belongs to the first prefix that
+/// matches. Code that is not on the request path gets a lower level.
 const PARTS: [(&str, u32); 13] = [
     ("db/db_impl/", 3),
     ("db/compaction/", 3),
@@ -29,7 +30,7 @@ const PARTS: [(&str, u32); 13] = [
     ("", 3),
 ];
 
-/// Sources that nothing in Gyre leads to.
+/// Path prefixes of sources that Gyre does not use.
 const UNUSED: [&str; 12] = [
     "test_util/transaction_test_util",
     "tools/",
@@ -45,24 +46,24 @@ const UNUSED: [&str; 12] = [
     "utilities/simulator_cache/",
 ];
 
-/// A file to compile.
+/// One translation unit.
 struct Part {
     file: PathBuf,
-    optimised: u32,
-    /// Of its sources, without headers: roughly how long it takes.
+    opt_level: u32,
+    /// Total size of its sources without headers, as an estimate of the compile time.
     bytes: u64,
 }
 
 fn main() {
     let directory = PathBuf::from(env::args().nth(1).expect("usage: gyre-rocksdb DIRECTORY"));
-    fs::create_dir_all(&directory).expect("the directory can be made");
+    fs::create_dir_all(&directory).expect("failed to create the output directory");
     let parts = write_parts(&directory);
     compile(&parts, &directory);
     let objects = parts.iter().map(|part| part.file.with_extension("o"));
     settings(&directory).objects(objects).compile("rocksdb");
 }
 
-/// As the build script of `librocksdb-sys` has them.
+/// The compiler settings, copied from the build script of `librocksdb-sys`.
 fn settings(directory: &Path) -> cc::Build {
     let sources = Path::new(CRATE).join("rocksdb");
     let mut build = cc::Build::new();
@@ -82,7 +83,7 @@ fn settings(directory: &Path) -> cc::Build {
     for define in defines {
         build.define(define, "1");
     }
-    // As .cargo/config.toml has them for Rust.
+    // The same CPU features that .cargo/config.toml enables for Rust.
     if TARGET.starts_with("x86_64") {
         build.flag("-march=x86-64-v2").flag("-mpclmul");
     } else {
@@ -91,53 +92,56 @@ fn settings(directory: &Path) -> cc::Build {
     build
 }
 
-/// Writes the files to compile, the largest first, so that no core is left with it at the end.
+/// Writes the translation units. Returns the largest first, so that all cores finish at about the same time.
 fn write_parts(directory: &Path) -> Vec<Part> {
     let list = fs::read_to_string(Path::new(CRATE).join("rocksdb_lib_sources.txt"))
-        .expect("the crate lists its sources");
-    // The crate has a version of its own of this one.
+        .expect("failed to read the source list of librocksdb-sys");
+    // The crate provides its own build_version.cc.
     let is_used = |source: &&str| {
         *source != "util/build_version.cc" && !UNUSED.iter().any(|start| source.starts_with(start))
     };
     let mut sources: Vec<&str> = list.split_whitespace().filter(is_used).collect();
     let mut parts = Vec::new();
-    for (number, (start, optimised)) in PARTS.into_iter().enumerate() {
-        let (these, others) = sources.into_iter().partition::<Vec<_>, _>(|source| source.starts_with(start));
+    for (number, (start, opt_level)) in PARTS.into_iter().enumerate() {
+        let (matching, others) =
+            sources.into_iter().partition::<Vec<_>, _>(|source| source.starts_with(start));
         sources = others;
         let size = |source: &&str| {
-            fs::metadata(Path::new(CRATE).join("rocksdb").join(source)).expect("it is listed").len()
+            fs::metadata(Path::new(CRATE).join("rocksdb").join(source))
+                .expect("a listed source is missing")
+                .len()
         };
-        let mut text: String = these.iter().map(|source| format!("#include \"{source}\"\n")).collect();
+        let mut text: String = matching.iter().map(|source| format!("#include \"{source}\"\n")).collect();
         if start.is_empty() {
             text.push_str("#include \"build_version.cc\"\n");
         }
         let file = directory.join(format!("part{number}.cc"));
-        fs::write(&file, text).expect("the directory can be written to");
-        parts.push(Part { file, optimised, bytes: these.iter().map(size).sum() });
+        fs::write(&file, text).expect("failed to write to the output directory");
+        parts.push(Part { file, opt_level, bytes: matching.iter().map(size).sum() });
     }
     parts.sort_by_key(|part| std::cmp::Reverse(part.bytes));
     parts
 }
 
-/// Compiles all parts, as many at a time as there are cores, and says how far it is.
+/// Compiles the parts in parallel, one per core, and prints the progress.
 fn compile(parts: &[Part], directory: &Path) {
-    let all: u64 = parts.iter().map(|part| part.bytes).sum();
-    let (begun, next, done) = (Instant::now(), Mutex::new(parts.iter()), Mutex::new(0));
+    let total_bytes: u64 = parts.iter().map(|part| part.bytes).sum();
+    let (started, next, done) = (Instant::now(), Mutex::new(parts.iter()), Mutex::new(0));
     let compile_next = || {
         while let Some(part) = next.lock().ok().and_then(|mut parts| parts.next()) {
-            let mut command = settings(directory).opt_level(part.optimised).get_compiler().to_command();
+            let mut command = settings(directory).opt_level(part.opt_level).get_compiler().to_command();
             let status =
                 command.arg("-c").arg(&part.file).arg("-o").arg(part.file.with_extension("o")).status();
             if !status.is_ok_and(|status| status.success()) {
-                eprintln!("RocksDB: this does not compile: {command:?}");
+                eprintln!("RocksDB: compiler command failed: {command:?}");
                 process::exit(1);
             }
-            let mut done = done.lock().expect("nobody panics with it");
+            let mut done = done.lock().expect("the progress lock is poisoned");
             *done += part.bytes;
-            let left = begun.elapsed().as_secs() * (all - *done) / *done;
+            let left = started.elapsed().as_secs() * (total_bytes - *done) / *done;
             eprintln!(
                 "RocksDB: {} % compiled, about {} min {} s left",
-                *done * 100 / all,
+                *done * 100 / total_bytes,
                 left / 60,
                 left % 60
             );
