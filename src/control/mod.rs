@@ -113,8 +113,6 @@ impl ControlPlane for ControlShell {
 
     fn linked(self: Rc<Self>, peer: &AuthenticatedPeer, target: &DialTarget) {
         let id = peer.identity.node;
-        // This comes first because it probes the peer's clock: under clock skew, the peer might reject the
-        // messages that follow.
         self.input(ControlInput::Linked { peer: id, is_linked: true });
         if let DialTarget::Seed(seed) = *target {
             self.input(ControlInput::Seed { seed, event: SeedEvent::Linked(id) });

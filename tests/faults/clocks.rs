@@ -184,3 +184,21 @@ fn the_idle_timeout_is_unaffected_by_clock_jumps() {
         assert!((TIMEOUT..2 * TIMEOUT).contains(&idle), "closed after {idle:?}, {ahead} s ahead");
     }
 }
+
+#[test]
+fn a_node_whose_messages_are_rejected_still_learns_the_clocks_of_its_peers() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(clock) = FakeClock::new(dir.path()) else { return };
+    let mut cluster = cluster(&clock);
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    // Without peers, the node adopts its wrong clock, and cannot confirm the correction.
+    clock.set(3_600);
+    cluster.nodes[SKEWED_NODE].restart();
+    let mut client = cluster.nodes[SKEWED_NODE].client_when_ready();
+    client.run("CONSISTENCY ONE");
+    eventually_equals("a timestamp is issued", &Reply::ok(), || client.run("SET key value"));
+    clock.set(0);
+    wait_for(&cluster, "unconfirmed");
+    [0, 2].into_iter().for_each(|index| cluster.nodes[index].restart());
+    wait_for(&cluster, "agreed");
+}

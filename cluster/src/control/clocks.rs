@@ -121,6 +121,6 @@ impl Control {
 
 /// Requests `peer`'s clock. The reply returns to this process on the same link and echoes the send time, so
 /// no state is kept.
-pub(super) fn clock_probe(context: &ControlContext, peer: NodeId) -> ControlEffect {
+fn clock_probe(context: &ControlContext, peer: NodeId) -> ControlEffect {
     send(peer, &Message::Ping { nonce: context.now.mono.0 })
 }

@@ -2,7 +2,6 @@
 
 use gyre_storage::Slot;
 
-use super::clocks::clock_probe;
 use super::timers::Task;
 use super::{Control, ControlContext, ControlEffect, NEVER, send};
 use crate::gossip::{
@@ -61,8 +60,6 @@ impl Control {
     ) {
         self.peers.entry(peer).or_default().is_linked = is_linked;
         if is_linked {
-            // Compare clocks first: the peer might reject later messages if this node's clock is wrong.
-            effects.push(clock_probe(context, peer));
             // The peer may still have this node marked down from its shutdown. It must not wait for a gossip round,
             // because a rolling restart proceeds to the next node as soon as this one is connected.
             let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use gyre_cluster::control::{ControlInput, SeedEvent};
 use gyre_cluster::handshake::HandshakeError;
+use gyre_cluster::message::Message;
 use gyre_cluster::node::NodeId;
 use gyre_cluster::topology::Endpoint;
 use tokio::net::TcpStream;
@@ -172,6 +173,9 @@ async fn connect(worker: &Rc<Worker>, address: &str, target: &DialTarget) -> Res
             // Replies outstanding on the replaced link are lost.
             tick.core.peer_down(tick.shell, tick.now, id);
         }
+        // The clock probe must be the first message. If this node's clock is ahead, the peer closes the link at
+        // any other, and this node needs the reply in order to correct its clock.
+        tick.shell.outboxes.send(id, &Message::Ping { nonce: tick.now.mono.0 }, tick.node.clock.now());
         tick.core.peer_up(tick.shell, id);
         tick.worker.clients().send_subscriptions(tick, id);
         tick.shell.outboxes.assign_id(Rc::clone(&link))

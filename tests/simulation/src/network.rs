@@ -113,6 +113,8 @@ struct Link {
     connection: u32,
     outbound: Direction,
     inbound: Direction,
+    /// Whether the peer has closed the link. The owner does not know that yet.
+    is_closed_at_peer: bool,
     liveness: StallDetector,
     /// Whether this connection is stalled, independently of the others between the same nodes.
     is_frozen: bool,
@@ -298,7 +300,8 @@ impl Network {
         random: &mut Random,
         packet: Packet,
     ) -> Option<Packet> {
-        if self.links[packet.link.0 as usize].connection != packet.connection {
+        let link = &self.links[packet.link.0 as usize];
+        if link.connection != packet.connection || link.is_closed_at_peer && !packet.is_response {
             return None;
         }
         if !self.is_stuck(&packet) {
@@ -413,6 +416,13 @@ impl Network {
         self.connections += 1;
         self.links[link.0 as usize] = Link { connection: self.connections, ..Link::default() };
         true
+    }
+
+    /// Stops delivering requests on `link`. Returns when the last reply in flight reaches the owner.
+    pub(crate) fn close_at_peer(&mut self, link: LinkIndex) -> Micros {
+        let link = &mut self.links[link.0 as usize];
+        link.is_closed_at_peer = true;
+        link.inbound.last_at
     }
 
     /// Whether a link is open, as its owner sees it.

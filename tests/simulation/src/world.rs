@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gyre_cluster::coordinator::Tag;
+use gyre_cluster::coordinator::{Shell, Tag};
+use gyre_cluster::message::Message;
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::ring::Ring;
 use gyre_storage::Record;
@@ -250,9 +251,11 @@ impl World {
         if !self.nodes[receiver].receive(&mut self.env, &packet) {
             self.report.clock_rejections += 1;
             let (link, connection) = (packet.link, packet.connection);
-            // The rejecting side closes the link. The owner is notified immediately or slightly later.
-            let delay = if packet.is_response { 0 } else { MS };
-            self.env.queue.after(delay, Event::LinkBroken { link, connection });
+            // The rejecting side closes the link. If that is the peer, the owner first receives its earlier replies.
+            let now = self.env.queue.now();
+            let at =
+                if packet.is_response { now } else { self.env.network.close_at_peer(link).max(now) + MS };
+            self.env.queue.at(at, Event::LinkBroken { link, connection });
         }
     }
 
@@ -290,7 +293,8 @@ impl World {
         }
         self.note_absence(owner.node, false);
         self.note_absence(peer, false);
-        self.nodes[owner.node].step(&mut self.env, owner.worker, |core, shell, _| {
+        self.nodes[owner.node].step(&mut self.env, owner.worker, |core, shell, now| {
+            shell.send(node_id(peer), &Message::Ping { nonce: now.mono.0 });
             core.peer_up(shell, node_id(peer));
         });
         self.nodes[owner.node].linked(&mut self.env, owner.worker, peer, true);
