@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Runs the indented code blocks of docs/operations.md, in order, against a three-node cluster.
+"""Runs the indented code blocks of the pages in docs/operations/, in the book's order, against a three-node cluster.
 
-The ports in the document are replaced by free ones. Exits non-zero at the first block that fails, or after which a previously written
+The ports in the examples are replaced by free ones. Exits non-zero at the first block that fails, or after which a previously written
 key is missing.
 """
 
@@ -20,19 +20,28 @@ sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
 from harness.servers import free_base_port  # noqa: E402
 
 ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
-PAGE = os.path.join(ROOT, "docs", "operations.md")
+DOCS = os.path.join(ROOT, "docs")
 FIRST_PORT = 6379
-"""The first client port that the document uses."""
+"""The first client port that the examples use."""
 PORT_COUNT = 12
-"""The number of client ports that the document uses. It uses the same number of peer ports."""
+"""The number of client ports that the examples use. They use the same number of peer ports."""
 BLOCK_SECONDS = 300
 KEY_COUNT = 500
 
 
+def read_page(path):
+    """Returns the text of the page at `path`, which is relative to docs/."""
+    with open(os.path.join(DOCS, path), encoding="utf-8") as page:
+        return page.read()
+
+
 def blocks():
-    """Returns the text of each indented code block in the document."""
-    with open(PAGE, encoding="utf-8") as page:
-        return re.findall(r"(?:^    .+\n)+", page.read(), re.MULTILINE)
+    """Returns the text of each indented code block. The order matters: each example continues from the previous one."""
+    paths = re.findall(r"\]\((operations/[^)]+)\)", read_page("SUMMARY.md"))
+    found = [block for path in paths for block in re.findall(r"(?:^    .+\n)+", read_page(path), re.MULTILINE)]
+    if not found:
+        raise CheckFailed("the pages in docs/operations/ have no indented code blocks")
+    return found
 
 
 def main():
@@ -69,7 +78,7 @@ def main():
             dev.wait(60)
             for shell in shells:
                 kill_process_group(shell)
-    print(f"all commands of docs/operations.md work, {time.monotonic() - started:.0f} s")
+    print(f"all commands in docs/operations/ work, {time.monotonic() - started:.0f} s")
     return 0
 
 

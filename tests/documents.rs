@@ -26,6 +26,25 @@ fn links_are_not_broken() {
     assert!(broken.is_empty(), "\n{}", broken.join("\n"));
 }
 
+/// A link that leaves `docs/` works in a repository browser, but is broken in the built book.
+#[test]
+fn the_book_is_complete_and_self_contained() {
+    let book = root().join("docs").canonicalize().unwrap();
+    let summary = fs::read_to_string(book.join("SUMMARY.md")).unwrap();
+    let chapters: Vec<PathBuf> = links(&summary).map(|link| book.join(link)).collect();
+    for page in files(&book, "md") {
+        let is_listed = page.ends_with("SUMMARY.md") || chapters.contains(&page);
+        assert!(is_listed, "{} is missing from docs/SUMMARY.md", page.display());
+        let text = fs::read_to_string(&page).unwrap();
+        for link in links(&text).filter(|link| !link.contains("://")) {
+            let file = link.split_once('#').map_or(link, |(file, _)| file);
+            let target = page.parent().unwrap().join(file).canonicalize();
+            let is_inside = target.is_ok_and(|target| target.starts_with(&book));
+            assert!(is_inside, "{}: {link} is not a file in docs/", page.display());
+        }
+    }
+}
+
 #[test]
 fn referenced_source_paths_exist() {
     let mut missing = Vec::new();
