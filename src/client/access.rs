@@ -1,4 +1,4 @@
-//! Authentication state of a connection, and the checks that a request passes before it begins.
+//! The authentication state of a connection, and the checks that a request must pass before it starts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,8 @@ pub fn is_rejected_by_max_data(node: &Node, command: &Command) -> bool {
     node.is_over_limit.load(Ordering::Relaxed) && command.flags.contains("denyoom")
 }
 
-/// Why a node that has never known the users serves no client. `/healthz` tells the same without authentication.
+/// The reason why a node that has not loaded the ACL users yet serves no clients. It reveals nothing that the
+/// unauthenticated `/healthz` does not.
 pub fn users_unknown_reason(node: &Node) -> String {
     if node.is_bootstrapped() {
         "this node has not loaded the ACL users yet: too few other nodes are reachable".into()
@@ -38,11 +39,11 @@ pub fn users_unknown_reason(node: &Node) -> String {
 /// Which checks the requests of a connection need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthState {
-    /// The client has not authenticated, and may do nothing else.
+    /// The client has not authenticated, and may run only commands such as AUTH.
     Unauthenticated,
-    /// Each request is checked against the rules of the user.
+    /// Each request is checked against the user's ACL rules.
     Restricted,
-    /// The rules of the user permit everything.
+    /// The user's ACL rules permit everything.
     Unrestricted,
 }
 
@@ -62,8 +63,9 @@ impl SessionSettings {
         }
     }
 
-    /// Whether the client may be sent the invalidation `invalidation`. A broadcast names keys that the client has never
-    /// read, so it requires permission to read the key and to select its database.
+    /// Whether the client may be sent `invalidation`. In broadcast mode (`BCAST`), an invalidation names a
+    /// key that the client may never have read, so it requires permission to read the key and to select its
+    /// database.
     pub fn may_receive(&self, invalidation: &Invalidation) -> bool {
         let (Some(key), Some(db)) = (&invalidation.key, invalidation.broadcast_db) else { return true };
         self.auth_state == AuthState::Unrestricted
@@ -75,15 +77,16 @@ impl SessionSettings {
         table::resolve(request.args()).is_ok_and(|select| self.user.check(select, request.args()).is_ok())
     }
 
-    /// Whether the user may still use the selected database. As in Redis, a user that logs in after SELECT inherits
-    /// the database.
+    /// Whether the user may still use the selected database. As in Redis, a user that logs in after SELECT
+    /// inherits the database.
     fn may_use_database(&self) -> bool {
         self.db == 0 || self.selected_by != Some(self.user.id) || self.may_select(self.db)
     }
 }
 
 impl Session {
-    /// The error for a request that the client may not send now.
+    /// The error reply for a request that fails authentication, ACL or `max-data` checks; `None` if it may
+    /// run.
     #[inline]
     pub(super) fn admission_error(
         &self,
@@ -116,8 +119,8 @@ impl Session {
         Some(denial.into_error().into())
     }
 
-    /// Applies the current users. Returns `false` if the connection must close: its user was deleted, or may no longer
-    /// use its database or its subscriptions.
+    /// Applies the current ACL users to this connection. Returns `false` if the connection must close: its
+    /// user was deleted, or may no longer use its database or its subscriptions.
     pub(super) fn refresh_user(&mut self, config: &Config) -> bool {
         let (users, settings) = (&self.connections.shared.users, &mut self.settings);
         if settings.auth_state == AuthState::Unauthenticated {

@@ -9,18 +9,20 @@ use tokio::sync::oneshot;
 
 use crate::worker::node::Node;
 
-/// How many pending receipts are kept separately. Each further one is merged with the latest of its ledger,
-/// and then also counts the writes that other connections made in between.
+/// The number of pending receipts that are stored separately. Each further one is merged with the latest
+/// receipt of its ledger, and then also covers the writes that other connections made in between.
 const SEPARATE_RECEIPTS_MAX: usize = 64;
-/// How many pending receipts are kept in all. A receipt of a further ledger makes the count of the oldest one final.
+/// The maximum number of pending receipts. When a receipt of yet another ledger arrives, the oldest receipt
+/// is evicted, and its acknowledgment count becomes final.
 const RECEIPTS_MAX: usize = 256;
 
-/// A bounded set of receipts. Its count never exceeds that of any receipt that was added.
+/// A bounded set of receipts. Its [count](Self::count) never exceeds that of any receipt that was added.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Acknowledgements {
-    /// The lowest final count.
+    /// The lowest acknowledgment count among the receipts that can no longer be refreshed.
     final_count: Option<u8>,
-    /// Oldest first. The receipt of a single transaction needs no allocation.
+    /// Receipts whose count may still rise, oldest first. A single receipt, as for a transaction, needs no
+    /// allocation.
     pending: SmallVec<[Receipt; 1]>,
 }
 
@@ -71,7 +73,8 @@ impl Acknowledgements {
         refreshed.receipts().for_each(|receipt| self.add(receipt));
     }
 
-    /// Refreshes the receipts at `worker` of this node, which must own their ledger. `None` if there is no such worker.
+    /// Refreshes the receipts on `worker` of this node, which must own their ledger. Returns `None` if there
+    /// is no such worker.
     pub async fn refresh_on(&self, node: &Node, worker: u16) -> Option<Acknowledgements> {
         let (receipts, (sender, refreshed)) = (Vec::from_iter(self.receipts()), oneshot::channel());
         node.on_worker(worker.into(), move |worker| {
@@ -83,7 +86,7 @@ impl Acknowledgements {
         refreshed.await.ok()
     }
 
-    /// Appends each receipt after a byte 1, and then a byte 0.
+    /// Appends the receipts to `out`, each prefixed with the byte 1, and terminates the list with the byte 0.
     pub fn encode(&self, out: &mut Vec<u8>) {
         for receipt in self.receipts() {
             out.push(1);

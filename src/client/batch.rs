@@ -1,7 +1,7 @@
-//! Commands that change one collection and follow each other in a pipeline travel as one change.
+//! Batches consecutive pipelined writes to the same collection into one read-modify-write.
 //!
-//! The commands must take effect in order, so sent separately each would have to wait for the previous one.
-//! As one read-modify-write they stay in order on any primary, and cost one round trip.
+//! The commands must take effect in order, so if they were sent separately, each would have to wait for the
+//! previous one. As one read-modify-write they stay in order on any primary, and cost one round trip.
 
 use gyre_cluster::message::Levels;
 use gyre_cluster::rmw::{Rmw, put_command};
@@ -13,23 +13,24 @@ use crate::client::render::ReplyShape;
 use crate::client::session::{Dispatch, Session};
 use crate::worker::Tick;
 
-/// So many bytes wait no longer for what follows.
+/// A batch of this size accepts no further commands.
 const BYTES_MAX: usize = 16 << 10;
 
-/// Commands that have begun for their client, and are not on their way yet.
+/// Commands that have entered the session's pipeline, but have not been passed to the coordinator yet.
 pub struct CommandBatch {
     db: u8,
     key: Vec<u8>,
-    /// Of the key, on the ring.
+    /// The key's position on the ring.
     position: u64,
     levels: Levels,
-    /// The sequence number of the first, and how many there are.
+    /// The sequence number of the first command.
     first: u32,
     count: u16,
     commands: Vec<u8>,
 }
 
-/// A command on one collection, which it may change.
+/// The fast path for a command that writes one collection: adds it to the current batch, or starts a new
+/// batch.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let (key, next) = (args.arg(1), session.pipeline.next_sequence());
@@ -58,7 +59,7 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
 }
 
 impl Session {
-    /// Sends what waits for further commands.
+    /// Passes the current batch, if any, to the coordinator.
     pub(super) fn send_batch(&mut self, tick: &mut Tick<'_>) {
         let Some(CommandBatch { db, key, position, levels, first, count, commands }) = self.batch.take()
         else {
@@ -71,7 +72,8 @@ impl Session {
         tick.core.read_modify_write(tick.shell, tick.now, self.tag(first), key, &rmw, levels);
     }
 
-    /// How many commands the operation `first` was.
+    /// Removes the in-flight batch that starts at `first_sequence`, and returns its number of commands: 1 if
+    /// the operation was a single command.
     pub(super) fn take_batch(&mut self, first: u32) -> u16 {
         let index = self.batches.iter().position(|&(start, _)| start == first);
         index.map_or(1, |index| self.batches.swap_remove(index).1)

@@ -1,8 +1,9 @@
-//! Pub/sub: connects the subscription table, [`PubSubRouter`](gyre_cluster::pubsub::PubSubRouter), to clients,
-//! peers and workers.
+//! Pub/sub: connects the subscription table, [`PubSubRouter`](gyre_cluster::pubsub::PubSubRouter), to
+//! clients, peers and workers.
 //!
-//! A message comes to a replica of its channel, which sends it to each node that has listeners. There each worker that serves some gets it
-//! once, in RESP3, and writes it to their connections.
+//! A published message goes to one replica of its channel, which forwards it to each node that has
+//! subscribers. On that node, each worker with subscribers receives the message once, encoded in RESP3, and
+//! writes it to their connections.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -35,32 +36,33 @@ use crate::worker::{Tick, Worker};
 
 /// Publishers wait while more than this many bytes are queued between workers.
 const QUEUED_BYTES_HIGH: usize = 16 << 20;
-/// And with so much, messages of other nodes are dropped.
+/// Above this many queued bytes, messages are dropped. This limits messages from other nodes, which cannot
+/// wait.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
-/// A worker writes about so much to its clients before it sends it.
+/// A worker delivers about this many bytes to its clients before it flushes their sockets.
 const DELIVERY_BYTES_PER_TICK: usize = 1 << 20;
-/// What a message counts for beside its bytes.
+/// The overhead that is counted for each message, in addition to its length.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The interval at which a waiting publisher checks the queues again.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Messages on their way to the clients of each worker.
+/// One queue per worker, with the messages that are waiting for delivery to its clients.
 pub struct DeliveryQueues {
     queues: Vec<Mutex<Queue>>,
     bytes: AtomicUsize,
-    /// Messages that a node, or a worker, was not sent since too much was waiting.
+    /// The number of messages that were dropped because the queue to a peer or a worker was full.
     dropped: AtomicU64,
 }
 
-/// What waits for a worker.
+/// The pending deliveries of one worker.
 #[derive(Default)]
 struct Queue {
     deliveries: VecDeque<Delivery>,
-    /// The worker takes them, until there is none.
+    /// Whether the worker is draining the queue, and so needs no wakeup for a new delivery.
     is_draining: bool,
 }
 
-/// A message in RESP3, and the clients of one worker that get it.
+/// A RESP3-encoded message and its subscribers on one worker.
 struct Delivery {
     message: Bytes,
     subscribers: Vec<TrackingClientId>,
@@ -73,13 +75,13 @@ impl Delivery {
 }
 
 impl DeliveryQueues {
-    /// For a node with so many workers.
+    /// Creates empty queues for `workers` workers.
     pub fn new(workers: usize) -> DeliveryQueues {
         let queues = (0..workers).map(|_| Mutex::default()).collect();
         DeliveryQueues { queues, bytes: AtomicUsize::new(0), dropped: AtomicU64::new(0) }
     }
 
-    /// Messages dropped since the start.
+    /// The number of messages dropped since startup.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -98,10 +100,11 @@ impl DeliveryQueues {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Puts `delivery` behind the others for worker `index`. Answers whether the worker must be told.
+    /// Appends `delivery` to the queue of worker `index`, or drops it if the queues are full. Returns whether
+    /// the caller must wake the worker.
     fn push(&self, index: usize, delivery: Delivery) -> bool {
         let (Some(queue), bytes) = (self.queues.get(index), delivery.bytes()) else { return false };
-        // One message of any length is let through.
+        // Empty queues accept a message of any size.
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if before > 0 && before + bytes > QUEUED_BYTES_MAX {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -113,7 +116,8 @@ impl DeliveryQueues {
         !std::mem::replace(&mut queue.is_draining, true)
     }
 
-    /// What worker `index` is to write next; nothing if it need not look again before it is told.
+    /// Removes the next batch of deliveries for worker `index`. After an empty batch, the worker stops
+    /// draining until it is woken again.
     fn pop_batch(&self, index: usize) -> Vec<Delivery> {
         let Some(queue) = self.queues.get(index) else { return Vec::new() };
         let (mut batch, mut bytes, queue) = (Vec::new(), 0, &mut *queue.lock());
@@ -129,7 +133,7 @@ impl DeliveryQueues {
     }
 }
 
-/// Publishes a message. Answers how many clients there are to get it.
+/// Publishes a message, and returns the number of its recipients in the cluster.
 pub async fn publish(
     worker: &Rc<Worker>,
     shared: &Arc<SharedState>,
@@ -150,14 +154,14 @@ pub async fn publish(
             .await[..]
             {
                 [PubSubResponse::Number(clients)] => Ok(clients),
-                // It may have been sent.
+                // The outcome is unknown: the message may have been delivered.
                 _ => Err(Failure::Timeout { needed: 1, acked: 0 }),
             }
         }
     }
 }
 
-/// How many clients there are to get a message of `channel`.
+/// The number of clients that would receive a message published to `channel`.
 pub async fn receiver_count(
     worker: &Rc<Worker>,
     shared: &SharedState,
@@ -180,7 +184,8 @@ fn replica_to_query(worker: &Rc<Worker>, shared: &SharedState, name: &[u8]) -> O
     worker.step(|tick| replicas.into_iter().find(|node| tick.core.live_peers().contains(node)))
 }
 
-/// Publishes a message if nothing must be waited for. Answers how many clients there are to get it.
+/// Publishes a message if that is possible without waiting, and returns the number of its recipients.
+/// Otherwise returns `None`, and the caller must use [`publish`].
 pub fn publish_now(
     tick: &mut Tick<'_>,
     shared: &Arc<SharedState>,
@@ -210,7 +215,8 @@ async fn fan_out(
     (kind, channel): (SubscriptionKind, &[u8]),
     message: &[u8],
 ) -> u64 {
-    // Others go on until far more waits for a peer.
+    // Wait as a large request does, whatever the message's size. Small requests tolerate a much longer queue
+    // to a peer, so publishers do not stall them.
     worker.wait_for_send_capacity(LARGE_REQUEST_BYTES).await;
     let Recipients { clients, nodes, local } = shared.channels.lock().recipients(kind, channel);
     deliver(worker, shared, local, (kind, channel), message);
@@ -225,12 +231,13 @@ async fn fan_out(
     clients as u64
 }
 
-/// Whether shorter messages may pass this one on a link. The next one of its client must not begin before it has arrived.
+/// Whether the message is sent to peers in chunks. Shorter messages can overtake it on a link, so the
+/// publisher's next message must wait until it has arrived.
 fn is_long(channel: &[u8], message: &[u8]) -> bool {
     FrameWriter::needs_chunks(channel.len() + message.len() + MESSAGE_OVERHEAD_BYTES)
 }
 
-/// Sends `request` to `nodes`, without an answer.
+/// Sends `request` to `nodes`, without expecting a response.
 fn send(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], request: &PubSubMessage<'_>) {
     if nodes.is_empty() {
         return;
@@ -243,7 +250,7 @@ fn send(tick: &mut Tick<'_>, shared: &SharedState, nodes: &[NodeId], request: &P
     }
 }
 
-/// Asks `nodes`. Answers what those have answered that are alive.
+/// Sends `request` to `nodes`, and returns the responses of those that are alive.
 pub async fn query_nodes(
     worker: &Rc<Worker>,
     nodes: Vec<NodeId>,
@@ -258,7 +265,7 @@ pub async fn query_nodes(
     }
 }
 
-/// How many clients listen to channel `name`, wherever they are.
+/// The number of subscribers of channel `name` in the whole cluster.
 pub async fn count(worker: &Rc<Worker>, shared: &SharedState, kind: SubscriptionKind, name: &[u8]) -> u64 {
     match replica_to_query(worker, shared, name) {
         None => shared.channels.lock().count(kind, name) as u64,
@@ -288,7 +295,7 @@ pub async fn names(
     names.iter().map(|name| name.to_vec()).collect()
 }
 
-/// Hands a message to the workers whose clients listen.
+/// Queues a message for the local workers that have subscribers.
 fn deliver(
     worker: &Worker,
     shared: &Arc<SharedState>,
@@ -297,7 +304,7 @@ fn deliver(
     message: &[u8],
 ) {
     for SubscriberGroup { pattern, subscribers } in listeners {
-        // Each pattern needs its own copy. One that would be dropped is not made.
+        // Each pattern needs its own encoded copy. Skip the encoding if the copy would be dropped anyway.
         if !shared.delivery_queues.has_capacity(channel.len() + message.len()) {
             shared.delivery_queues.count_dropped();
             continue;
@@ -330,7 +337,7 @@ fn encode(kind: SubscriptionKind, pattern: Option<&[u8]>, channel: &[u8], messag
     out.into()
 }
 
-/// What a client is told of one name that it listens to, or no longer.
+/// The confirmation of a subscribe or unsubscribe `event` for one channel or pattern.
 pub fn confirmation(event: &str, name: Option<&[u8]>, subscriptions: usize) -> Reply {
     Reply::Push(vec![Reply::bulk(event), name.map_or(Reply::Null, Reply::bulk), Reply::count(subscriptions)])
 }
@@ -349,14 +356,15 @@ pub fn announce_subscription_change(
     for node in &targets {
         let message = Message::PubSub { request: RequestId::NONE, bytes: &bytes };
         if !tick.shell.send(*node, &message) {
-            // It must not miss any. If there is a link, that is full; by a new one it is told all.
+            // The peer must not miss a change. If a link exists, its queue is full, so close it: all
+            // subscriptions are resent after the reconnect.
             tick.shell.outboxes.close(*node);
         }
     }
     targets
 }
 
-/// `handle` listens to nothing any more.
+/// Removes all subscriptions of the connection `handle`.
 pub fn unsubscribe_all(tick: &mut Tick<'_>, shared: &SharedState, handle: TrackingClientId) {
     for kind in [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard] {
         let names = shared.channels.lock().names_of(handle, kind);
@@ -370,7 +378,7 @@ pub fn unsubscribe_all(tick: &mut Tick<'_>, shared: &SharedState, handle: Tracki
 }
 
 impl Connections {
-    /// Writes what has come for clients of this worker, and sends it.
+    /// Delivers the queued messages to this worker's clients, one batch per event-loop iteration.
     pub(super) async fn drain_deliveries(self: Rc<Self>, worker: Rc<Worker>) {
         loop {
             let deliveries = self.shared.delivery_queues.pop_batch(worker.index);
@@ -389,7 +397,8 @@ impl Connections {
         }
     }
 
-    /// Tells `peer` what clients of this worker listen to. The control plane's links carry nothing of clients.
+    /// Sends all subscriptions of this worker's clients to `peer`. Does nothing on worker 0, which runs the
+    /// control plane and has no clients.
     pub(super) fn announce_all_subscriptions(&self, tick: &mut Tick<'_>, peer: NodeId) {
         let index = tick.worker.index;
         if index == 0 {
@@ -424,7 +433,8 @@ impl Connections {
         }
     }
 
-    /// Answers once `nodes` have taken in what they were told, and those that may go by what they knew before the ring has changed.
+    /// Waits until `nodes` have applied this worker's subscription announcements. Also waits for the peers
+    /// that may still route by their state from before the last ring change.
     pub async fn confirm_subscriptions(&self, worker: &Rc<Worker>, mut nodes: BTreeSet<NodeId>) {
         nodes.extend(self.unconfirmed_peers.borrow().iter());
         if !nodes.is_empty() {
@@ -433,7 +443,7 @@ impl Connections {
         }
     }
 
-    /// Does what `from` says or asks.
+    /// Handles a pub/sub message from the peer `from`, and responds if it is a request.
     pub(super) fn handle_pubsub_message(
         &self,
         tick: &mut Tick<'_>,

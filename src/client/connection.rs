@@ -1,4 +1,5 @@
-//! One client connection as its worker holds it: the session, the socket's write half, and the task that reads.
+//! One client connection on its worker: the session, the socket's write half, and the task that reads
+//! requests.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -21,19 +22,19 @@ use crate::config::Config;
 use crate::net::{SendProgress, SocketSender, StreamReader, StreamWriter};
 use crate::worker::Worker;
 
-/// How long a connection waits for room in the node's memory budget before its request is rejected.
+/// How long a connection waits for the node's memory budget before its request is rejected.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How often it looks for room meanwhile.
+/// The interval at which a waiting connection checks the budget again.
 const MEMORY_POLL: Duration = Duration::from_millis(10);
 
 /// A client connection of this worker.
 pub struct Connection {
-    /// Its place in the worker's table.
+    /// Its index in the worker's connection table.
     pub index: u32,
     pub session: RefCell<Session>,
-    /// It is on the worker's list of connections to flush.
+    /// Whether it is on the worker's list of connections to flush.
     pub dirty: Cell<bool>,
-    /// It is among those that wait until the links to peers have room.
+    /// Whether it is on the worker's list of connections that wait for capacity in the queues to peers.
     pub is_waiting_for_peers: Cell<bool>,
     sender: SocketSender,
     resume: Notify,
@@ -41,7 +42,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// A new connection at place `index`.
+    /// Creates the connection at `index` in the worker's connection table.
     pub fn new(index: u32, session: Session, write: StreamWriter) -> Connection {
         Connection {
             index,
@@ -54,12 +55,12 @@ impl Connection {
         }
     }
 
-    /// Whether the socket is given up; commands under way may still end.
+    /// Whether the socket is closed. Commands may still be in flight.
     pub fn is_closed(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Closes the socket; the read task ends, what was not sent is lost.
+    /// Closes the socket. The read task ends, and unsent replies are lost.
     pub fn close(&self) {
         self.sender.close();
         self.resume.notify_one();
@@ -70,19 +71,19 @@ impl Connection {
         self.is_closed() || self.session.borrow().has_input_ended()
     }
 
-    /// Keeps reading from the socket for as long as the result is held, even while later requests cannot begin: only a
-    /// read reveals that the client has disconnected.
+    /// Keeps reading from the socket for as long as the result is held, even while later requests cannot
+    /// start: only a read reveals that the client has disconnected.
     pub fn watch_for_disconnect(&self) -> Rc<()> {
         self.wake_reader();
         Rc::clone(&self.session.borrow().disconnect_watchers)
     }
 
-    /// Lets the read task look again whether it may read.
+    /// Wakes the read task, so that it checks again whether it may read.
     pub fn wake_reader(&self) {
         self.resume.notify_one();
     }
 
-    /// Sends what is ready, without waiting. Called once a turn.
+    /// Sends the ready replies without blocking. Called once per event-loop iteration.
     pub fn flush(self: &Rc<Self>, worker: &Rc<Worker>) {
         self.dirty.set(false);
         if self.sender.is_blocked.get() || self.is_closed() {
@@ -94,8 +95,8 @@ impl Connection {
         }
     }
 
-    /// Sends what the socket takes; `false` if it is full. Closes a connection that is done, broken, or that lets
-    /// its replies pile up over the limit.
+    /// Sends as much as the socket accepts, and returns `false` if output remains. Closes the connection if
+    /// it has finished, has failed, or exceeds its output buffer limit.
     fn send(&self, worker: &Worker) -> bool {
         let mut session = self.session.borrow_mut();
         let has_more = session.pipeline.feed();
@@ -126,12 +127,13 @@ impl Connection {
         }
     }
 
-    /// Whether the socket is full, as far as known.
+    /// Whether the last send left output behind, so that the connection is waiting for its socket to become
+    /// writable.
     pub fn is_full(&self) -> bool {
         self.sender.is_blocked.get() && !self.is_closed()
     }
 
-    /// Closes the connection if the client has left more unread than it may.
+    /// Closes the connection if its unsent output exceeds `client-output-buffer-limit`.
     pub fn enforce_output_limit(&self, session: &Session, now: MonoMicros, config: &Config) {
         let bytes = session.pipeline.unsent().saturating_sub(self.sender.sent());
         let limit = session.output_limit(config);
@@ -148,7 +150,7 @@ impl Connection {
         }
     }
 
-    /// Tells CLIENT LIST what the connection holds.
+    /// Publishes the current buffer sizes for CLIENT LIST.
     pub fn record_buffer_sizes(&self) {
         let Session { buffer, pipeline, entry, settings, .. } = &*self.session.borrow();
         let queued_bytes = pipeline.unsent() - pipeline.out.len();
@@ -162,7 +164,7 @@ impl Connection {
         entry.settings.lock().multi = settings.multi;
     }
 
-    /// Whether more is to be read from the client now.
+    /// Whether the read task should read more from the client now.
     pub fn accepts_input(&self, config: &Config) -> bool {
         let session = self.session.borrow();
         // Input from an unauthenticated client is not buffered ahead.
@@ -171,7 +173,7 @@ impl Connection {
     }
 }
 
-/// Sends the rest of what a full socket did not take.
+/// Sends the remaining output whenever the socket becomes writable.
 async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
     while !connection.is_closed() {
         if connection.sender.writable().await.is_err() {
@@ -181,13 +183,14 @@ async fn send_remaining(worker: Rc<Worker>, connection: Rc<Connection>) {
         }
         // A client that is reading a long reply is not idle.
         connection.session.borrow().entry.mark_active(worker.now().mono);
-        // While a long reply is sent others have their turn, too.
+        // Yield, so that a long reply does not starve other clients.
         tokio::task::yield_now().await;
     }
     connection.sender.is_blocked.set(false);
 }
 
-/// Reads requests until the connection ends. Of a client that sends nothing more that is once it has all its replies.
+/// Reads requests until the connection closes. If the client shuts down its sending side, the connection
+/// closes after its last reply has been sent.
 pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: StreamReader) {
     let connections = Rc::clone(&connection.session.borrow().connections);
     while !connection.is_closed() {
@@ -220,7 +223,8 @@ pub async fn serve(worker: Rc<Worker>, connection: Rc<Connection>, mut read: Str
     connections.remove(&worker, &connection);
 }
 
-/// Makes room for the next read, applying backpressure while the budget is exhausted. Returns `false` if it stays so.
+/// Reserves buffer space for the next read, applying backpressure while the memory budget is exhausted.
+/// Returns `false` if the connection closes or [`MEMORY_WAIT_MAX`] passes first.
 async fn wait_for_memory(worker: &Worker, connection: &Connection) -> bool {
     let mut since = None;
     while connection.session.borrow_mut().reserve_input().is_err() {
@@ -242,7 +246,7 @@ async fn read_some(connection: &Connection, read: &mut StreamReader) -> io::Resu
 }
 
 impl Session {
-    /// How long its requests may be.
+    /// The size limits for this session's requests.
     pub(super) fn limits(&self, config: &Config) -> Limits {
         if self.settings.auth_state != AuthState::Unauthenticated {
             Limits {

@@ -1,4 +1,5 @@
-//! Where a worker keeps its connections: a place is a part of the tags of a connection's operations.
+//! A worker's table of connections. A connection's index in the table is part of the tag that routes an
+//! operation's outcome back to it.
 //!
 //! An outcome may arrive after its connection has closed and another one has reused the index. Sequence
 //! numbers therefore continue from one connection to the next, so that a late outcome never matches a newer
@@ -8,7 +9,7 @@ use std::rc::Rc;
 
 use slab::Slab;
 
-/// Things by place, each with the number that the next occupant of its place begins with.
+/// Entries by index. For each index, the table also stores the first sequence number of its next entry.
 pub struct ConnectionTable<T> {
     entries: Slab<Rc<T>>,
     first_sequences: Vec<u32>,
@@ -21,7 +22,7 @@ impl<T> Default for ConnectionTable<T> {
 }
 
 impl<T> ConnectionTable<T> {
-    /// Gives a place to what `build` makes of it and of the first number to be used there.
+    /// Adds the entry that `build` creates from a free index and the first sequence number to use with it.
     pub fn add(&mut self, build: impl FnOnce(u32, u32) -> T) -> Rc<T> {
         let entry = self.entries.vacant_entry();
         let index = entry.key();
@@ -36,7 +37,7 @@ impl<T> ConnectionTable<T> {
         self.entries.get(index as usize).map(Rc::clone)
     }
 
-    /// Frees `index` if `value` has it, whose last number was the one before `next`.
+    /// Frees `index` if `value` is its current entry. The next entry at that index starts at `next_sequence`.
     pub fn remove(&mut self, index: u32, value: &T, next: u32) {
         let index = index as usize;
         if self.entries.get(index).is_some_and(|current| std::ptr::eq(&**current, value)) {
@@ -47,7 +48,6 @@ impl<T> ConnectionTable<T> {
         }
     }
 
-    /// All of them.
     pub fn all(&self) -> Vec<Rc<T>> {
         self.entries.iter().map(|(_, value)| Rc::clone(value)).collect()
     }

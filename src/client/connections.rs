@@ -1,4 +1,4 @@
-//! The client connections of one worker: where they are, which have something to send, and which wait for what.
+//! The client connections of one worker, and the lists of those that must be flushed or resumed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -40,36 +40,37 @@ use crate::worker::clients::{ClientPermit, Clients, MetricsRenderer, RequestOrig
 use crate::worker::shell::LogLimiter;
 use crate::worker::{Tick, Worker};
 
-/// See the module's documentation.
+/// The client connections of one worker, and the state that they share.
 pub struct Connections {
-    /// What they share with those of other workers.
+    /// The state shared with the connections of other workers.
     pub shared: Arc<SharedState>,
     /// This worker's share of the statistics.
     pub metrics: WorkerMetrics,
     table: RefCell<ConnectionTable<Connection>>,
-    /// Those that have something to send.
+    /// Indexes of the connections that have output to flush.
     dirty: RefCell<Vec<u32>>,
-    /// Those whose next request was waiting and may go on.
+    /// Indexes of the connections whose next request was stalled and should be tried again.
     resumable: RefCell<Vec<u32>>,
     pub http: HttpState,
-    /// Transactions that wait for others.
+    /// Transactions that are queued for the next group commit.
     pub groups: Groups,
-    /// What runs scripts.
+    /// The Lua interpreters that run scripts.
     pub interpreters: Interpreters,
-    /// The functions, as they were when one was called last.
+    /// The function libraries, cached from their last use.
     pub libraries: RefCell<Rc<Libraries>>,
-    /// About HTTP at the client port.
+    /// Rate-limits the warning about HTTP requests on the RESP port.
     pub http_warning_limiter: RefCell<LogLimiter>,
     /// The ring epoch for which this worker's subscriptions were last sent to its peers.
     pub(super) announced_epoch: Cell<u64>,
     /// Peers that were resent all subscriptions, and have not confirmed them yet.
     pub(super) unconfirmed_peers: RefCell<BTreeSet<NodeId>>,
-    /// Those whose next request waits until the links to peers have room, first come first served.
+    /// Indexes of the connections whose next request waits for capacity in the queues to peers, in FIFO
+    /// order.
     waiting_for_peers: RefCell<Vec<u32>>,
 }
 
 impl Connections {
-    /// For worker `worker`, which has none yet.
+    /// Creates an empty set of connections for the worker with index `worker`.
     pub fn new(worker: usize, shared: Arc<SharedState>) -> Rc<Connections> {
         Rc::new(Connections {
             metrics: shared.metrics.worker(worker),
@@ -92,7 +93,7 @@ impl Connections {
         self.table.borrow().get(index)
     }
 
-    /// The connection of `handle`, unless it is gone.
+    /// The connection that `handle` identifies, unless it has been removed.
     fn by_handle(&self, handle: TrackingClientId) -> Option<Rc<Connection>> {
         let (_, index, client) = tracking::unpack_handle(handle);
         self.get(index).filter(|connection| connection.session.borrow().settings.id == client)
@@ -102,13 +103,13 @@ impl Connections {
         self.table.borrow().all()
     }
 
-    /// Takes the requests in `connection`'s buffer.
+    /// Processes the requests in `connection`'s read buffer.
     pub fn pump(&self, worker: &Rc<Worker>, connection: &Connection) {
         worker.step(|tick| self.pump_in_tick(tick, connection));
         worker.end_tick_if_full();
     }
 
-    /// Takes requests in the course of a turn.
+    /// Like [`Connections::process_requests`], for a caller that is already inside an event-loop iteration.
     fn pump_in_tick(&self, tick: &mut Tick<'_>, connection: &Connection) {
         let mut session = connection.session.borrow_mut();
         session.pump(tick);
@@ -118,8 +119,9 @@ impl Connections {
         self.mark_dirty(connection);
     }
 
-    /// Hands in the reply of command `sequence` of the connection at `index`, which ran as a task. What it has read of the `invalidations` keys
-    /// is not to be kept.
+    /// Delivers the reply of command `sequence`, which ran as a task, to the connection at `index`.
+    /// `invalidations` are sent after the reply: they name keys that the command has read but the client must
+    /// not cache.
     pub fn complete_reply(
         &self,
         worker: &Rc<Worker>,
@@ -135,7 +137,8 @@ impl Connections {
         });
     }
 
-    /// A command of `connection` was answered: send the reply, let the next request go on.
+    /// Schedules `connection` to be flushed after one of its commands has completed, and resumes it if it is
+    /// stalled.
     fn after_completion(&self, connection: &Connection) {
         self.mark_dirty(connection);
         if connection.session.borrow().is_stalled() {
@@ -143,7 +146,8 @@ impl Connections {
         }
     }
 
-    /// Pumps the connection at `index` again before the turn ends. Outside of one the worker must be told that one is due.
+    /// Schedules the connection at `index` to process requests again before the event-loop iteration ends.
+    /// Outside an iteration, the caller must also call [`Worker::schedule_tick_end`].
     pub fn resume_later(&self, index: u32) {
         self.resumable.borrow_mut().push(index);
     }
@@ -154,8 +158,9 @@ impl Connections {
         }
     }
 
-    /// Sends the invalidations that were just written for `connection`, or closes it if they exceed the memory budget.
-    /// They can neither wait nor be dropped, and a client discards its cache when its connection closes.
+    /// Sends the invalidations that were just written for `connection`, or closes it if they exceed the
+    /// memory budget. They can neither wait nor be dropped, and a client discards its cache when its
+    /// connection closes.
     fn send_invalidations(&self, connection: &Connection, session: &mut Session) {
         if session.pipeline.is_over_budget() {
             tracing::warn!(
@@ -197,7 +202,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Sends `handle` a message in RESP3 that it has subscribed to, once the turn ends.
+    /// Writes a RESP3-encoded pub/sub message to the subscriber `handle`. It is sent at the end of the
+    /// event-loop iteration.
     pub(super) fn deliver_message(
         &self,
         handle: TrackingClientId,
@@ -227,7 +233,7 @@ impl Connections {
         self.table.borrow_mut().remove(connection.index, connection, session.pipeline.next_sequence());
     }
 
-    /// Peers are told how many clients this node has.
+    /// Updates the node's client count, which is reported to peers.
     fn publish_client_count(&self, worker: &Worker) {
         worker.node().clients.store(self.shared.clients.len(), Ordering::Relaxed);
     }
@@ -235,7 +241,7 @@ impl Connections {
 
 impl Clients for Connections {
     fn start(self: Rc<Self>, worker: &Rc<Worker>) {
-        // The first that serves clients.
+        // Worker 0 runs the control plane, so worker 1 is the first that serves clients.
         if worker.index == 1 {
             spawn_local(notifications::notify_expired(Rc::clone(worker), Arc::clone(&self.shared)));
             spawn_local(refresh::run(Rc::clone(worker), Arc::clone(&self.shared)));
@@ -255,7 +261,7 @@ impl Clients for Connections {
         permit: ClientPermit,
         exposition: MetricsRenderer,
     ) {
-        // One without an address is gone.
+        // If the socket has no peer address, the client has already disconnected.
         if let Ok(stream) = stream.attach()
             && let Ok(address) = stream.socket().peer_addr()
         {

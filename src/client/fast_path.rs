@@ -1,5 +1,8 @@
-//! The commands that servers are measured by, in their plain form: they go straight to the coordinator, without a task and
-//! without a copy of their arguments. `None`: the request is not in that form, or has an error; then it runs as a task.
+//! The fast path for the most common string commands: it calls the coordinator directly, without spawning a
+//! task or copying the arguments.
+//!
+//! A handler returns `None` if the request is invalid or has options that the fast path does not support. The
+//! command then runs as a task.
 
 use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::rmw::Rmw;
@@ -14,7 +17,7 @@ use crate::client::table::Command;
 use crate::worker::Tick;
 use crate::worker::shell::LocalReadResult;
 
-/// A request at the front of a session, which may begin now or must wait.
+/// A session's next request, which a fast-path handler either starts or reports as blocked.
 pub struct FastPathRequest<'r, 't> {
     pub session: &'r mut Session,
     pub command: &'static Command,
@@ -40,7 +43,7 @@ pub fn get(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     Some(Dispatch::Started)
 }
 
-/// `SET key value`, also with an expiry, but without what must look at the key first.
+/// `SET key value`, with or without an expiry, but without options that need the key's current value.
 pub fn set(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let expiry = blind_set_expiry(args, tick.now.wall)?;
     let key = KeyRef::new(session.settings.db, args.arg(1));
@@ -49,7 +52,7 @@ pub fn set(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
     }
     let sequence = session.begin(command, key.hash64(), Access::BlindWrite, ReplyShape::Ok, tick);
     let (tag, level) = (session.tag(sequence), session.settings.levels.write_level());
-    // A time that has passed deletes, as in Redis.
+    // An expiry time in the past deletes the key, as in Redis.
     let value = Some(args.arg(2)).filter(|_| expiry.is_none_or(|at| at > tick.now.wall));
     tick.core.write(tick.shell, tick.now, tag, key, value, expiry, level);
     Some(Dispatch::Started)
@@ -77,7 +80,7 @@ pub fn decrby(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     Some(request.add(delta))
 }
 
-/// `DEL key`, `UNLINK key`: of one key.
+/// `DEL key` and `UNLINK key`, with a single key.
 pub fn del(request: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     (request.args.len() == 2).then(|| request.rmw(Access::Rmw, &Rmw::Delete))
 }
@@ -87,7 +90,7 @@ impl FastPathRequest<'_, '_> {
         self.rmw(Access::Add, &Rmw::Add { delta })
     }
 
-    /// A read-modify-write of the key that answers an integer.
+    /// Starts a read-modify-write of the key whose reply is an integer.
     fn rmw(self, access: Access, rmw: &Rmw<'_>) -> Dispatch {
         let FastPathRequest { session, command, args, tick } = self;
         let key = KeyRef::new(session.settings.db, args.arg(1));
@@ -107,7 +110,8 @@ impl FastPathRequest<'_, '_> {
     }
 }
 
-/// The expiry of a SET that need not read first; `None` if it must, or is malformed.
+/// The optional expiry of a SET that is a blind write. The outer `None` means that the SET must read the key
+/// first, or is malformed.
 fn blind_set_expiry(args: Args<'_>, now: UnixMillis) -> Option<Option<UnixMillis>> {
     if args.len() == 3 {
         return Some(None);

@@ -1,7 +1,8 @@
-//! Memory accounting for commands and transactions, against the node's [budget](super::shared::SharedState::request_memory).
+//! Memory accounting for commands and transactions, against the node's
+//! [budget](super::shared::SharedState::request_memory).
 //!
-//! A command whose memory is not proportional to its request counts it in a [`Footprint`] while it builds its result.
-//! `docs/limits.md` states the rules.
+//! A command whose memory is not proportional to its request counts it in a [`Footprint`] while it builds its
+//! result. `docs/limits.md` states the rules.
 
 use std::cell::RefCell;
 
@@ -14,10 +15,11 @@ use crate::client::commands::{CommandContext, CommandError};
 pub const OUT_OF_MEMORY: &str = "OOM the request needs more memory than the node has left for requests in progress, and \
                                  nothing was written: split it, retry later, or raise 'memory'";
 
-/// What an entry of a read set takes besides the key's name and record.
+/// The overhead of a read set entry, in addition to the key's name and record.
 const READ_ENTRY_BYTES: usize = 256;
-/// The part of a key name beyond this length counts [`LONG_NAME_COST_FACTOR`] more times. A commit copies a name into its
-/// messages, intents, rows, index blocks and hints, and unlike a long value, all of that happens on the event loop.
+/// The part of a key name beyond this length counts [`LONG_NAME_COST_FACTOR`] more times. A commit copies a
+/// name into its messages, intents, rows, index blocks and hints, and unlike a long value, all of that
+/// happens on the event loop.
 const SHORT_NAME_BYTES: usize = 1 << 10;
 const LONG_NAME_COST_FACTOR: usize = 32;
 
@@ -27,7 +29,7 @@ pub struct Footprint(RefCell<Usage>);
 
 #[derive(Default)]
 struct Usage {
-    /// Created on first need, so that small requests touch nothing that threads share.
+    /// Created on first use, so that small requests never touch the budget, which threads share.
     reservation: Option<Reservation>,
     /// Records that were read, except for `cached_bytes`.
     read_bytes: usize,
@@ -50,15 +52,16 @@ impl Footprint {
         self.add_values(cx, bytes)
     }
 
-    /// As [`Footprint::add_value`], for many values that take `bytes` together.
+    /// Like [`Footprint::add_value`], for several values with a total size of `bytes`.
     pub fn add_values(&self, cx: &CommandContext, bytes: usize) -> Result<(), CommandError> {
         let usage = &mut *self.0.borrow_mut();
         usage.produced_bytes = usage.produced_bytes.saturating_add(bytes);
         usage.reserve(cx)
     }
 
-    /// The footprint of a value of `value_bytes` that is expanded from only `source_bytes`: a sparse string or a compressed
-    /// payload. The difference never counts as the largest value, because a small request must not cause that many copies.
+    /// The footprint of a value of `value_bytes` that is expanded from only `source_bytes`: a sparse string
+    /// or a compressed payload. The difference never gets the largest value's discount (see
+    /// [`Usage::charged_bytes`]), because a small request must not be able to allocate that much.
     ///
     /// # Errors
     /// As [`Footprint::add_value`].
@@ -72,13 +75,14 @@ impl Footprint {
         Ok(footprint)
     }
 
-    /// Values of `bytes` were dropped. Their share of the reservation is kept for the next ones.
+    /// Stops counting values of `bytes` that were dropped. Their share of the reservation is kept for later
+    /// values.
     pub fn remove_values(&self, bytes: usize) {
         let usage = &mut *self.0.borrow_mut();
         usage.produced_bytes = usage.produced_bytes.saturating_sub(bytes);
     }
 
-    /// Counts `record`, which was read from `key` and is kept.
+    /// Counts `record`, which was read from `key` and stays in memory.
     ///
     /// # Errors
     /// As [`Footprint::add_value`].
@@ -95,7 +99,7 @@ impl Footprint {
         if is_cached {
             usage.cached_bytes += bytes;
         } else {
-            // One key may be larger than the budget, and must stay usable.
+            // Cap the charge, so that a key that is larger than the budget remains usable.
             usage.read_bytes += bytes.min(cx.shared().request_memory.bytes_max() / 4 * 3);
         }
         let long_name_bytes = key.key.len().saturating_sub(SHORT_NAME_BYTES);
@@ -105,8 +109,9 @@ impl Footprint {
 }
 
 impl Usage {
-    /// The size of the reservation. A produced value counts twice, because sending or committing it copies it. The
-    /// largest counts once, and reads overlap with results, so that a value of `proto-max-bulk-len` can be moved.
+    /// The size of the reservation. A produced value counts twice, because sending or committing it copies
+    /// it. But the largest value counts once, and only the larger of the read and produced totals is charged,
+    /// so that a command can still move a value of `proto-max-bulk-len` from one key to another.
     fn charged_bytes(&self) -> usize {
         let copies = self.produced_bytes.saturating_sub(self.largest_bytes);
         self.read_bytes.max(self.produced_bytes.saturating_add(copies))
@@ -123,8 +128,9 @@ impl Usage {
     }
 }
 
-/// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one. Redis has no
-/// such limits, so its clients do not expect a transaction to continue after one of its writes has failed for this reason.
+/// Returns `error`, which reports an exceeded limit, and aborts the transaction of `cx` if there is one.
+/// Redis has no such limits, so its clients do not expect a transaction to continue after one of its writes
+/// has failed for this reason.
 pub fn over_limit(cx: &CommandContext, error: CommandError) -> CommandError {
     if let Some(transaction) = cx.transaction() {
         transaction.abort(&error);

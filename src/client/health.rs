@@ -1,4 +1,5 @@
-//! Whether this node can serve every key: one word, and why. `gyre status`, `/healthz`, `INFO` and `/metrics` all tell this one.
+//! The node's health: whether it can serve every key, and why. `gyre status`, `/healthz`, `INFO` and
+//! `/metrics` all report this state.
 
 use std::sync::atomic::Ordering;
 
@@ -8,16 +9,16 @@ use crate::worker::node::Node;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthState {
-    /// Every slot has a majority of replicas that answer and take writes, as seen from here.
+    /// As seen from this node, every slot has a majority of replicas that respond and accept writes.
     #[default]
     Ok,
-    /// The cluster has not formed yet.
+    /// The cluster has not bootstrapped yet.
     Bootstrapping,
     /// The node has started, but has not yet compared its clock with its peers or loaded the ACL users.
     Starting,
-    /// Some slots lack such a majority.
+    /// Some slots lack a majority of replicas that respond and accept writes.
     Unavailable,
-    /// The node's own store accepts nothing any more.
+    /// The node's own store has failed, and rejects all writes.
     Failed,
 }
 
@@ -30,7 +31,7 @@ impl HealthState {
         HealthState::Failed,
     ];
 
-    /// The word as it is shown.
+    /// The name shown to operators.
     pub const fn name(self) -> &'static str {
         match self {
             HealthState::Ok => "ok",
@@ -42,38 +43,38 @@ impl HealthState {
     }
 }
 
-/// How well this node can serve.
+/// The result of a health check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     pub state: HealthState,
-    /// Why, in a sentence without its full stop.
+    /// The reason for `state`, as a sentence without a final period.
     pub reason: String,
-    /// Why no node may stop now, if none may: some key could not be read or written at QUORUM then.
+    /// Set if stopping a node now could leave some key unavailable at QUORUM.
     pub cannot_stop_reason: Option<String>,
-    /// How the slots are served.
+    /// The numbers of slots with a quorum and with redundancy.
     pub coverage: Coverage,
 }
 
-/// What it is judged by.
+/// The facts from which the health is derived.
 #[derive(Default)]
 struct HealthInputs {
-    /// What the formation of the cluster waits for, if it has not formed.
+    /// What bootstrap is waiting for, if it has not completed.
     bootstrap_blocker: Option<String>,
-    /// What the store has failed with.
+    /// The error that the store has failed with.
     failure: Option<String>,
     is_clock_settled: bool,
     /// The node has not loaded the ACL users yet.
     lacks_users: bool,
     coverage: Coverage,
-    /// Members that are down or silent, by address.
+    /// Addresses of the members that are down or unresponsive.
     down: Vec<String>,
-    /// Members whose disk is full, by address.
+    /// Addresses of the members whose disk is full.
     full: Vec<String>,
-    /// Members that do not answer for all that they keep, by address.
+    /// Addresses of the members that serve no replica reads for some slots until anti-entropy has completed.
     incomplete: Vec<String>,
 }
 
-/// How well `node` can serve now.
+/// The current health of `node`.
 pub fn of(node: &Node) -> Health {
     let topology = node.topology.load();
     let failure = node.store.poisoned().map(|error| error.to_string());

@@ -1,5 +1,6 @@
-//! Commands that only read one collection go straight to the coordinator, as [`GET`](super::fast_path::get) does. They are run on the record that
-//! comes back. Only a large collection that is not at hand takes a task.
+//! The fast path for commands that only read one collection. Like [`GET`](super::fast_path::get), they call
+//! the coordinator directly, and then run on the record that it returns. A task is spawned only for a large
+//! collection that is not in memory.
 
 use std::rc::Rc;
 
@@ -17,7 +18,7 @@ use crate::client::render::{ReplyShape, write_collection_reply};
 use crate::client::session::{Dispatch, Session};
 use crate::worker::Tick;
 
-/// A command that waits for its record, with the settings of its time.
+/// A command that is waiting for its record, with the session's settings from when it started.
 pub struct CollectionRead {
     sequence: u32,
     db: u8,
@@ -25,7 +26,7 @@ pub struct CollectionRead {
     arguments: Arguments,
 }
 
-/// A command on one collection, which it only reads.
+/// Starts a command that only reads one collection.
 pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>) -> Option<Dispatch> {
     let (db, levels) = (session.settings.db, session.settings.levels);
     let key = KeyRef::new(db, args.arg(1)).with_projection(Projection::WholeIfReady);
@@ -39,13 +40,13 @@ pub fn run(FastPathRequest { session, command, args, tick }: FastPathRequest<'_,
 }
 
 impl Session {
-    /// The lookup that has this number, if it is one.
+    /// Removes and returns the collection read with this sequence number, if there is one.
     pub(super) fn take_lookup(&mut self, sequence: u32) -> Option<CollectionRead> {
         let index = self.lookups.iter().position(|lookup| lookup.sequence == sequence)?;
         self.lookups.remove(index)
     }
 
-    /// Answers `lookup` by the `outcome` of its read.
+    /// Computes and writes the reply of `read` from the coordinator's `outcome`.
     pub(super) fn complete_lookup(&mut self, lookup: CollectionRead, outcome: &Outcome, tick: &mut Tick<'_>) {
         let (sequence, arguments, now) = (lookup.sequence, &lookup.arguments, tick.now.wall);
         let result = match outcome {

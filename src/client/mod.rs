@@ -1,4 +1,4 @@
-//! Clients: from the bytes of a connection to its replies, in the order of the modules.
+//! Client connections: from request bytes to replies.
 //!
 //! A [`connection`] reads its socket and drives its [`session`], which parses requests and looks each up in
 //! the command [`table`]. The table names the handler: a fast path (for strings, or for writes or reads of a

@@ -1,7 +1,8 @@
-//! Keyspace notifications: what has become of keys is published, by the node that answers the command.
+//! Keyspace notifications. The node that executes a command publishes its events.
 //!
-//! A key is looked at before and after the command. So what is told has happened, whatever the command answers; of two commands at once on
-//! one key each may be told what the other has done. Keys that expire are told of by the first live node among their replicas.
+//! Events are derived by reading each key before and after the command, so they describe actual changes,
+//! whatever the command's reply. If two commands change a key concurrently, each may also report the other's
+//! change. A key's primary publishes its expiry.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -24,13 +25,14 @@ use crate::config::KeyEvents;
 use crate::worker::Worker;
 use crate::worker::tick::blocking;
 
-/// How often is looked which keys have expired: more often than they could be swept unseen.
+/// The interval at which the expiry index is polled. It is short enough to see an expired key before the
+/// expiry sweeper removes it.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval while neither notifications nor client-side caching need expiry events.
 const EXPIRY_POLL_INTERVAL_IDLE: Duration = Duration::from_secs(1);
-/// What is told of a consumer that there was not before.
+/// The event for a new consumer in a stream's consumer group.
 const NEW_CONSUMER: &str = "xgroup-createconsumer";
-/// So many that have expired are looked at at a time.
+/// The maximum number of expiry index entries that are read at a time.
 const EXPIRED_BATCH_MAX: usize = 1_000;
 
 /// A key that a command may change.
@@ -39,13 +41,13 @@ pub struct WrittenKey {
     db: u8,
     key: Vec<u8>,
     class: char,
-    /// What its change is called.
+    /// The name of the event that is published if the key changes.
     event: String,
 }
 
-/// The keys that `command` may change, which runs in database `db`.
+/// The keys that `command` may change when it runs in database `db`.
 pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
-    // Redis says that XREADGROUP only reads.
+    // Redis's key flags mark XREADGROUP as read-only, although it can create a consumer.
     let is_written = |(_, flags): &(usize, crate::client::table::FlagSet)| {
         !flags.contains("RO") || command.name == "xreadgroup"
     };
@@ -56,7 +58,7 @@ pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
         let event = events.get(at).or(events.last()).cloned().unwrap_or_default();
         written.push(WrittenKey { db, key, class: command.event_class(), event });
     }
-    // Of these the other database is an argument.
+    // MOVE and COPY take the destination database as an argument.
     let other = match command.name {
         "move" => Some(args.arg(2)),
         "copy" => args.iter().skip_while(|arg| !is(arg, "DB")).nth(1),
@@ -74,7 +76,8 @@ pub fn written(command: &Command, args: Args<'_>, db: u8) -> Vec<WrittenKey> {
     written
 }
 
-/// What Redis calls a change by `command` of its first key, of the second, ….
+/// Redis's event names for the keys that `command` writes, in order. The last name also applies to any
+/// further keys.
 fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
     let end = |arg: &[u8], left: &str, right: &str| if is(arg, "LEFT") { left } else { right }.to_string();
     let event = match command.name {
@@ -110,14 +113,15 @@ fn events_of(command: &Command, args: Args<'_>) -> Vec<String> {
 }
 
 impl WrittenKey {
-    /// What has happened to the key, in order: class and name of each event.
+    /// The class and name of each event that the change from `before` to `after` causes, in order.
     fn events(&self, before: &Record, after: &Record, now: UnixMillis) -> Vec<(char, &str)> {
         let (existed, exists) = (before.is_live(now), after.is_live(now));
         if before.digest() == after.digest() || !existed && !exists {
             return Vec::new();
         }
         let own_event = (self.class, self.event.as_str());
-        // Others change consumers without a word, and trim on their way.
+        // As in Redis, XACK publishes no event, and commands that read or claim entries publish one only if
+        // they create a consumer.
         let consumers = |record: &Record| record.elements().map_or(0, stream::consumers);
         if self.event == "xack" || self.event == NEW_CONSUMER && consumers(after) <= consumers(before) {
             return Vec::new();
@@ -146,7 +150,7 @@ impl WrittenKey {
     }
 }
 
-/// Runs a command that may change these keys, and publishes what it has done.
+/// Runs `command`, which may change `written_keys`, and publishes the resulting events.
 pub async fn observe(
     cx: &CommandContext,
     written: Vec<WrittenKey>,
@@ -159,7 +163,7 @@ pub async fn observe(
     }
     let reply = command.await;
     for (written_key, before) in written.iter().zip(before) {
-        // Of what cannot be read nothing is told.
+        // No event is published for a key that cannot be read.
         let (Some(before), Some(after)) = (before, cx.peek(written_key.db, &written_key.key).await) else {
             continue;
         };
@@ -179,7 +183,7 @@ pub async fn observe(
     reply
 }
 
-/// The messages that tell of an event, each with its channel.
+/// The channel and payload of each message that announces `event`.
 fn event_messages(enabled: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let by_key = [format!("__keyspace@{db}__:").as_bytes(), key].concat();
     let by_event = format!("__keyevent@{db}__:{event}").into_bytes();
@@ -189,11 +193,12 @@ fn event_messages(enabled: KeyEvents, (db, key): (u8, &[u8]), event: &str) -> Ve
 }
 
 async fn publish_event(worker: &Rc<Worker>, shared: &Arc<SharedState>, channel: &[u8], message: &[u8]) {
-    // It is told at most once.
+    // Notifications are delivered at most once, so a failure is not retried.
     let _ = channels::publish(worker, shared, (SubscriptionKind::Channel, channel), message).await;
 }
 
-/// Tells subscribers, and nodes whose clients keep copies, which keys expire, for as long as the node runs.
+/// Polls for expired keys for as long as the node runs. Publishes their events, and records them in the
+/// store's change log, so that client-side cache entries are invalidated.
 pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
     let mut checked_until = worker.now().wall;
     loop {
@@ -208,7 +213,7 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
         }
         while let Some(cursor) = next {
             let store = Arc::clone(&worker.node().store);
-            // A store that fails says so elsewhere.
+            // Storage errors are reported elsewhere.
             let (keys, next_cursor) =
                 blocking(move || expired(&store, cursor, now)).await.unwrap_or_default();
             next = next_cursor;
@@ -224,7 +229,7 @@ pub async fn notify_expired(worker: Rc<Worker>, shared: Arc<SharedState>) {
     }
 }
 
-/// Tells subscribers that `key` was evicted.
+/// Publishes the `evicted` event for `key`.
 pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, key: &[u8]) {
     let enabled = worker.config().notify_keyspace_events;
     if enabled.has('e') {
@@ -240,7 +245,8 @@ pub fn notify_evicted(worker: &Rc<Worker>, shared: &Arc<SharedState>, db: u8, ke
 /// Keys, each with its database.
 type Keys = BTreeSet<(u8, Vec<u8>)>;
 
-/// The next keys behind `cursor` that have expired at `now`, and where to go on if there may be more.
+/// The next keys after `cursor` that have expired by `now`, and the cursor to continue from if there may be
+/// more.
 fn expired(
     store: &Store,
     cursor: ExpiryCursor,
@@ -265,7 +271,7 @@ fn expired(
     Ok((expired, next))
 }
 
-/// Whether this node is the first live one of the key's replicas.
+/// Whether this node is the primary of `key`: its first live replica.
 fn is_primary(worker: &Rc<Worker>, key: KeyRef<'_>) -> bool {
     let (ring, local_id) = (worker.node().ring(), worker.node().id);
     let first = worker.step(|tick| {

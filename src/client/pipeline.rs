@@ -1,8 +1,9 @@
-//! One reply per request, in order, though requests finish in any order.
+//! Keeps a connection's replies in request order, although its commands may complete in any order.
 //!
-//! A connection may have many commands under way at once, as long as none could observe that: commands on the same
-//! key wait for each other unless their order cannot matter ([`Access::allows_after`]), and commands on several keys
-//! or on none run alone. So a pipeline gets the parallelism of the cluster and the semantics of a single server.
+//! A connection may have many commands in flight, as long as the client cannot observe the concurrency:
+//! commands on the same key wait for each other unless their order cannot matter ([`Access::allows_after`]),
+//! and commands on several keys or on none run alone. A pipeline therefore gets the parallelism of the
+//! cluster and the semantics of a single server.
 
 use std::collections::VecDeque;
 
@@ -15,28 +16,31 @@ use crate::client::footprint::resize;
 use crate::client::render::{ReplyShape, long_string, render};
 use crate::client::table::Command;
 
-/// How many commands of one connection may be under way at once.
+/// The maximum number of commands in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 256;
-/// No further command begins while the replies that its client has not taken, and those that commands under way are
-/// expected to give, hold so many bytes. So a client that sends all before it reads costs memory for what it sends,
-/// not for what it asks for.
+/// No further command starts while the unsent replies, plus the expected replies of commands in flight, reach
+/// this size. A client that sends all its requests before it reads therefore uses memory for its requests,
+/// but not for all their replies.
 const REPLY_BYTES_MAX: usize = 4 << 20;
-/// A reply of unknown size is expected to be as long as the last ones, and no shorter than this.
+/// The minimum expected size of a reply. A reply of unknown size is expected to be as large as recent ones.
 const EXPECTED_BYTES_MIN: usize = 64 << 10;
-/// Nor than this if its record comes from the disk, where long strings are: so a connection reads as many at once there as a
-/// worker has threads for.
+/// The minimum expected size of a reply that is read from disk, where long strings are. It limits a
+/// connection to as many concurrent disk reads as a worker has threads for.
 const EXPECTED_BYTES_DISK: usize = 256 << 10;
-/// What the first replies of a connection are expected to be.
+/// The expected reply size on a new connection.
 const EXPECTED_BYTES_START: usize = 1 << 20;
 
-/// A connection holds this much output without drawing on the node's memory budget, and draws the rest in steps of this size.
+/// A connection holds this much output without drawing on the node's memory budget, and draws the rest in
+/// steps of this size.
 const UNCOUNTED_OUTPUT_BYTES: usize = 128 << 10;
-/// A reply at least this long is dropped if it does not fit in the budget. Shorter ones only keep further commands waiting.
+/// A reply of at least this size is replaced by an error if it does not fit in the budget. Smaller replies
+/// only delay further commands.
 const COUNTED_BYTES_MIN: usize = 64 << 10;
 /// Replaces the reply of a read that does not fit in the budget.
 const REPLY_TOO_LARGE: &str = "OOM the reply needs more memory than the node has left for requests in progress: read \
                                less at once, retry later, or raise 'memory'";
-/// Replaces the reply of any other command. It is no `OOM` error, which would tell the client that nothing was written.
+/// Replaces the reply of any other command. It is not an `OOM` error, which would tell the client that
+/// nothing was written.
 const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dropped: it needs more memory than the node \
                              has left for requests in progress";
 
@@ -44,28 +48,30 @@ const REPLY_DROPPED: &str = "ERR the command was executed, but its reply was dro
 const TAIL_BYTES_MAX: usize = 16 << 20;
 /// Pub/sub messages of at least this size are shared between subscribers. Shorter ones are copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
-/// So much of a long string is put before the socket at a time.
+/// A long string is copied to the output buffer in chunks of this size.
 const FEED_CHUNK_BYTES: usize = 512 << 10;
 
-/// What a command does to the one key it names.
+/// How a command accesses its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
-    /// Reads it from the disk, so the size of the reply is unknown. Runs alone on its key: each read would hold a copy.
+    /// Reads the key from disk, so the size of the reply is unknown. Runs alone on its key, because each
+    /// concurrent read would hold its own copy.
     DiskRead,
-    /// Writes it without reading: ordered by its version, not by its arrival.
+    /// Writes the key without reading it. Such writes are ordered by their versions, so they may arrive in
+    /// any order.
     BlindWrite,
-    /// Adds to it, serialised first come, first served by the key's first live replica.
+    /// Increments the key. The key's primary executes increments in the order in which they arrive.
     Add,
-    /// Any other read-modify-write. A later, shorter message could arrive before its message, so it runs
-    /// alone on its key.
+    /// Any other read-modify-write. It runs alone on its key, because a later, shorter request could overtake
+    /// it on the way to the primary.
     Rmw,
-    /// Several keys, no key, or all of them: runs alone.
+    /// Accesses several keys, no key, or all keys. Runs alone on its connection.
     Barrier,
 }
 
 impl Access {
-    /// What `command` does to which key, by the hash of that.
+    /// The hash of the key that `command` accesses (0 for a barrier), and the kind of access.
     pub fn of(command: &Command, args: Args<'_>, db: u8) -> (u64, Access) {
         let mut keys = command.keys(args);
         match (keys.next(), keys.next()) {
@@ -77,62 +83,62 @@ impl Access {
         }
     }
 
-    /// Whether a command of this access may start while `earlier`, on the same key, is under way.
+    /// Whether a command with this access may start while `earlier` is in flight on the same key.
     fn allows_after(self, earlier: Access) -> bool {
         self == earlier && matches!(self, Access::Read | Access::BlindWrite | Access::Add)
     }
 }
 
-/// A command under way or answered out of turn.
+/// A command that is in flight, or whose reply is waiting for earlier commands to complete.
 struct ReplySlot {
-    /// `None` once it is answered.
+    /// `None` once the command has completed.
     pending: Option<PendingCommand>,
-    /// What its reply takes, or is expected to.
+    /// The actual or expected size of the reply.
     bytes: usize,
     reply: Vec<u8>,
 }
 
-/// What is needed to answer a command when its outcome arrives.
+/// The state needed to reply to a command when its outcome arrives.
 #[derive(Clone, Copy)]
 pub struct PendingCommand {
     /// [`gyre_storage::KeyRef::hash64`] of its key; 0 for barriers.
     pub key_hash: u64,
-    /// What it does to that key.
     pub access: Access,
-    /// The protocol of its reply.
+    /// The protocol version of its reply.
     pub resp: Resp,
-    /// The shape of its reply.
     pub render: ReplyShape,
     /// The command, for the metrics.
     pub command: &'static Command,
-    /// When it began, in monotonic microseconds.
+    /// Its start time, in monotonic microseconds.
     pub started_us: u64,
     /// `CLIENT REPLY OFF` or `SKIP`: its reply is not sent.
     pub silent: bool,
 }
 
-/// The commands of one connection that are not answered yet, and the bytes of those that are.
+/// A connection's commands in flight, and its unsent replies.
 pub struct Pipeline {
-    /// Replies in order, not yet sent.
+    /// The output buffer: the next reply bytes to send.
     pub out: Vec<u8>,
-    /// What follows them: a long string, which is not copied but for what is about to be sent, and what comes after it.
+    /// The output that follows `out`. Each entry is a long string, which is shared and only copied just
+    /// before it is sent, and the replies that follow it.
     shared_chunks: VecDeque<(Bytes, Vec<u8>)>,
     slots: VecDeque<ReplySlot>,
-    /// The sequence number of the first of them.
+    /// The sequence number of the first entry in `reply_slots`.
     head: u32,
     in_flight: usize,
-    /// Bytes of the replies of these commands, those that are expected included.
+    /// The total actual or expected size of the replies in `reply_slots`.
     slot_bytes: usize,
-    /// What a reply of unknown size is expected to be.
+    /// The expected size of a reply whose size is unknown.
     expected_bytes: usize,
-    /// The part of the node's memory budget that its replies hold.
+    /// The share of the node's memory budget that the replies hold.
     memory: Reservation,
-    /// The budget had no room for its output, and the client has not read all of it since.
+    /// Whether the last reservation has failed. Cleared at the latest when the client has read all output.
     is_over_budget: bool,
 }
 
 impl Pipeline {
-    /// A pipeline whose commands are numbered from `first` on, and whose large replies draw on `memory`.
+    /// Creates a pipeline whose sequence numbers start at `first_sequence`, and whose large replies draw on
+    /// `memory`.
     pub fn starting_at(first: u32, memory: Reservation) -> Pipeline {
         Pipeline {
             out: Vec::new(),
@@ -147,25 +153,26 @@ impl Pipeline {
         }
     }
 
-    /// The number that the next command gets.
+    /// The sequence number of the next command.
     pub fn next_sequence(&self) -> u32 {
         self.head.wrapping_add(u32::try_from(self.slots.len()).unwrap_or(u32::MAX))
     }
 
-    /// Whether another command may begin, as far as memory for replies goes.
+    /// Whether the limit on reply memory allows another command to start.
     pub fn has_capacity(&self) -> bool {
         self.unsent() + self.slot_bytes
             < if self.is_over_budget { UNCOUNTED_OUTPUT_BYTES } else { REPLY_BYTES_MAX }
     }
 
-    /// How many bytes may leave as soon as the socket takes them, with those in `out` that have.
+    /// The number of bytes that are ready to be sent. It includes all of `out`, even if a part of that buffer
+    /// has already been sent.
     pub fn unsent(&self) -> usize {
         let shared_bytes: usize =
             self.shared_chunks.iter().map(|(string, following)| string.len() + following.len()).sum();
         self.out.len() + shared_bytes
     }
 
-    /// Reserves memory for the buffered replies and `bytes` more. Returns whether the budget has room for that.
+    /// Reserves memory for the buffered replies and `bytes` more. Returns whether they fit in the budget.
     fn reserve(&mut self, bytes: usize) -> bool {
         let out_of_order_bytes: usize = self.slots.iter().map(|slot| slot.reply.len()).sum();
         let held = self.unsent() + out_of_order_bytes + bytes;
@@ -188,7 +195,7 @@ impl Pipeline {
         }
     }
 
-    /// Whether the client has left more output unread than the budget has room for.
+    /// Whether the client's unread output exceeds what the budget can cover.
     pub fn is_over_budget(&self) -> bool {
         self.is_over_budget && self.unsent() > self.memory.bytes() + UNCOUNTED_OUTPUT_BYTES
     }
@@ -204,7 +211,7 @@ impl Pipeline {
         self.memory.bytes() > 0
     }
 
-    /// Moves what is next of long strings to `out`. Answers whether there is more.
+    /// Copies the next chunk of output from `shared_chunks` to `out`. Returns whether more remains.
     pub fn feed(&mut self) -> bool {
         while self.out.len() < FEED_CHUNK_BYTES
             && let Some((string, following)) = self.shared_chunks.front_mut()
@@ -218,9 +225,9 @@ impl Pipeline {
         !self.shared_chunks.is_empty()
     }
 
-    /// Where the next reply goes.
+    /// The buffer to which the next reply is appended.
     fn tail(&mut self) -> &mut Vec<u8> {
-        // Appending to a large buffer would double it, so a new one begins.
+        // Appending to a large buffer would double its capacity, so start a new one.
         match self.shared_chunks.back_mut() {
             None if self.out.len() >= TAIL_BYTES_MAX => {
                 self.shared_chunks.push_back((Bytes::new(), Vec::new()));
@@ -234,7 +241,7 @@ impl Pipeline {
         self.shared_chunks.back_mut().map_or(&mut self.out, |(_, following)| following)
     }
 
-    /// Whether a command of this access on this key may begin now.
+    /// Whether a command with this access to this key may start now.
     pub fn may_start(&self, key_hash: u64, access: Access) -> bool {
         if self.in_flight == 0 {
             return true;
@@ -248,13 +255,14 @@ impl Pipeline {
         })
     }
 
-    /// Whether the command that began last reads one key, and is under way.
+    /// Whether the most recently started command is a single-key read that is still in flight.
     pub fn is_reading(&self) -> bool {
         let last = self.slots.back().and_then(|slot| slot.pending.as_ref());
         last.is_some_and(|last| matches!(last.access, Access::Read | Access::DiskRead))
     }
 
-    /// Takes a command in; its outcome is handed to [`Pipeline::complete`] under the returned sequence number.
+    /// Adds a command, and returns the sequence number with which its outcome must be passed to
+    /// [`Pipeline::complete`].
     pub fn begin(&mut self, pending: PendingCommand) -> u32 {
         let sequence = self.next_sequence();
         let bytes = if pending.render.is_short() { 0 } else { self.expected_bytes };
@@ -264,7 +272,7 @@ impl Pipeline {
         sequence
     }
 
-    /// The reply of the command that began last may be long.
+    /// Marks the most recently started command as a disk read, whose reply may be large.
     pub fn expect_long(&mut self) {
         self.expect(self.expected_bytes.max(EXPECTED_BYTES_DISK));
         if let Some(pending) = self.slots.back_mut().and_then(|slot| slot.pending.as_mut()) {
@@ -272,7 +280,7 @@ impl Pipeline {
         }
     }
 
-    /// The reply of the command that began last will have about so many bytes.
+    /// Sets the expected reply size of the most recently started command.
     pub fn expect(&mut self, bytes: usize) {
         if let Some(slot) = self.slots.back_mut() {
             self.slot_bytes = self.slot_bytes - slot.bytes + bytes;
@@ -280,7 +288,8 @@ impl Pipeline {
         }
     }
 
-    /// Answers command `sequence` with `outcome`. Returns the command and when it began; `None` if it is unknown.
+    /// Completes command `sequence` with the reply for `outcome`. Returns the command and its start time, or
+    /// `None` if no such command is in flight.
     pub fn complete(
         &mut self,
         sequence: u32,
@@ -306,7 +315,7 @@ impl Pipeline {
         self.complete_with(sequence, |out, resp, kind| render(outcome, kind, resp, now_wall_ms, out))
     }
 
-    /// Answers command `sequence` by what `write` appends.
+    /// Like [`Pipeline::complete`], with the reply that `write` appends.
     pub fn complete_with(
         &mut self,
         sequence: u32,
@@ -317,7 +326,7 @@ impl Pipeline {
         let PendingCommand { resp, render, command, started_us, silent, .. } = slot.pending.take()?;
         self.in_flight -= 1;
         self.slot_bytes -= slot.bytes;
-        // The first reply goes straight behind those that are ready to be sent.
+        // The oldest command's reply is written directly after the output that is ready to be sent.
         let mut out = if index == 0 { std::mem::take(self.tail()) } else { Vec::new() };
         let before = out.len();
         if !silent {
@@ -353,7 +362,7 @@ impl Pipeline {
         }
         let mut reply = Vec::new();
         write(&mut reply);
-        // Of these there may be any number, so they themselves count.
+        // The number of immediate replies is unbounded, so count the slot's own size too.
         let bytes = reply.len() + size_of::<ReplySlot>();
         self.slot_bytes += bytes;
         self.slots.push_back(ReplySlot { pending: None, bytes, reply });
@@ -364,15 +373,16 @@ impl Pipeline {
         (sequence.wrapping_sub(self.head) as usize) < self.slots.len()
     }
 
-    /// Writes between two replies, as early as can be.
+    /// Writes an out-of-band push message at once, ahead of the replies of commands in flight.
     pub fn write_push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(self.tail());
         self.count_output();
     }
 
-    /// Sends `message`, which is in RESP3, between two replies: as early as can be, or behind those to all commands under way.
+    /// Writes the RESP3-encoded pub/sub `message` in the protocol `resp`: at once, or with
+    /// `is_after_pending`, after the replies of all commands in flight.
     pub fn write_message(&mut self, message: &Bytes, resp: Resp, is_after_pending: bool) {
-        // The two differ in the first byte alone.
+        // The RESP2 and RESP3 encodings differ only in their first byte.
         let kind = if resp == Resp::Three { b'>' } else { b'*' };
         let rest = message.get(1..).unwrap_or_default();
         let write = |out: &mut Vec<u8>| {
@@ -389,14 +399,14 @@ impl Pipeline {
         }
     }
 
-    /// The command that began last is answered whatever `CLIENT REPLY` has said.
+    /// Ensures that the most recently started command gets a reply, regardless of `CLIENT REPLY`.
     pub fn force_reply(&mut self) {
         if let Some(pending) = self.slots.back_mut().and_then(|slots| slots.pending.as_mut()) {
             pending.silent = false;
         }
     }
 
-    /// How many commands are under way.
+    /// The number of commands in flight.
     pub fn in_flight(&self) -> usize {
         self.in_flight
     }
@@ -406,7 +416,7 @@ impl Pipeline {
         self.head = self.head.wrapping_add(1);
     }
 
-    /// Moves replies that were waiting for their turn.
+    /// Moves the completed replies at the front of `reply_slots` to the output.
     fn advance(&mut self) {
         while let Some(ReplySlot { pending: None, bytes, reply }) = self.slots.front_mut() {
             self.slot_bytes -= *bytes;

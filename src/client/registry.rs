@@ -1,4 +1,5 @@
-//! The client connections of a node, across its workers: what CLIENT LIST shows and CLIENT KILL ends.
+//! The registry of a node's client connections on all workers, for commands such as CLIENT LIST and CLIENT
+//! KILL.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use crate::client::settings::SessionSettings;
 use crate::worker::clients::ClientPermits;
 use crate::worker::mailbox::Mailbox;
 
-/// One client connection as its node's other workers see it.
+/// The state of one client connection that is visible to other workers.
 pub struct ClientEntry {
     /// `CLIENT ID`.
     pub id: u64,
@@ -30,34 +31,34 @@ pub struct ClientEntry {
     pub settings: Mutex<SessionSettings>,
     /// The [index](crate::client::table::Command::index) of its last command.
     pub last_command: AtomicUsize,
-    /// As its worker saw them last. It looks once a second, so that no command pays for this.
+    /// Updated by the connection's worker once a second, so that commands do not pay for it.
     pub buffers: Mutex<BufferSizes>,
     mailbox: Mailbox,
-    /// Where its worker has it.
+    /// Identifies the connection's worker and its index there.
     handle: OnceLock<TrackingClientId>,
     killed: AtomicBool,
-    /// Ends the waiting of a command that has asked to wait.
+    /// Unblocks the connection's blocking command, if it has one.
     unblock: Mutex<Option<oneshot::Sender<UnblockReason>>>,
 }
 
-/// What a connection holds.
+/// The buffer sizes of a connection, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BufferSizes {
-    /// Read and not yet taken, and the room behind that.
+    /// Received bytes that have not been processed yet. `input_free_bytes` is the rest of that buffer.
     pub input_bytes: usize,
     pub input_free_bytes: usize,
-    /// The size of the buffer of replies.
+    /// The capacity of the output buffer.
     pub output_bytes: usize,
-    /// Replies that the socket has not taken, within that buffer or behind it.
+    /// Reply bytes that have not been sent, in the output buffer or queued after it.
     pub unsent_bytes: usize,
-    /// All of these, each once.
+    /// The memory of all buffers, without double counting.
     pub total_bytes: usize,
 }
 
-/// What a client is told whose waiting another one ends.
+/// How a blocking command ends when `CLIENT UNBLOCK` interrupts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnblockReason {
-    /// As if its time was over.
+    /// As if it had timed out.
     Timeout,
     Error,
 }
@@ -85,24 +86,25 @@ impl ClientEntry {
         }
     }
 
-    /// Its command waits until it is told otherwise, or does not listen any more.
+    /// Marks the client as blocked until [`ClientEntry::unblock`] is called or the returned receiver is
+    /// dropped.
     pub fn block(&self) -> oneshot::Receiver<UnblockReason> {
         let (unblock, unblocked) = oneshot::channel();
         *self.unblock.lock() = Some(unblock);
         unblocked
     }
 
-    /// Ends the waiting of its command. Answers whether it was waiting.
+    /// Interrupts the client's blocking command. Returns whether the client was blocked.
     pub fn unblock(&self, reason: UnblockReason) -> bool {
         self.unblock.lock().take().is_some_and(|unblock| unblock.send(reason).is_ok())
     }
 
-    /// Whether its command waits since it was asked to.
+    /// Whether the client is waiting in a blocking command.
     pub fn is_blocked(&self) -> bool {
         self.unblock.lock().as_ref().is_some_and(|unblock| !unblock.is_closed())
     }
 
-    /// When its last command began, or it last took a part of a long reply.
+    /// When the client last started a command, or made progress on a long request or reply.
     pub fn last_active(&self) -> MonoMicros {
         MonoMicros(self.last_active_us.load(Ordering::Relaxed))
     }
@@ -111,13 +113,12 @@ impl ClientEntry {
         self.last_active_us.store(now.0, Ordering::Relaxed);
     }
 
-    /// Its worker has it as `handle`.
     pub fn set_handle(&self, handle: TrackingClientId) {
-        // It is told once.
+        // The handle is set only once, when the connection is accepted.
         let _ = self.handle.set(handle);
     }
 
-    /// As what its worker has it.
+    /// The connection's handle; `None` for a placeholder entry.
     pub fn handle(&self) -> Option<TrackingClientId> {
         self.handle.get().copied()
     }
@@ -126,7 +127,7 @@ impl ClientEntry {
     pub fn kill(&self) {
         if !self.killed.swap(true, Ordering::AcqRel) {
             let id = self.id;
-            // A worker that is gone has closed its connections.
+            // A worker that has stopped has already closed its connections.
             let _ = self.mailbox.send(Box::new(move |worker| worker.clients().kill(id)));
         }
     }
@@ -143,7 +144,7 @@ impl ClientEntry {
     }
 }
 
-/// What is known of a connection when it is accepted.
+/// The details of a newly accepted connection.
 pub struct AcceptedConnection {
     pub address: SocketAddr,
     pub local_address: SocketAddr,
@@ -163,19 +164,19 @@ pub struct ClientRegistry {
     clients: Mutex<BTreeMap<u64, Arc<ClientEntry>>>,
     /// Connections accepted since the node started.
     pub accepted: AtomicU64,
-    /// Connections refused because of `maxclients`.
+    /// Connections rejected by `maxclients`.
     pub rejected: AtomicU64,
-    /// Connections closed since their clients had left too much unread.
+    /// Connections closed because their unread output exceeded a limit.
     pub overflowed: AtomicU64,
 }
 
 impl ClientRegistry {
-    /// A new connection id: 1, 2, 3, …
+    /// Allocates a client ID, starting at 1.
     pub fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Lists a connection until [`ClientRegistry::remove`].
+    /// Registers a connection until [`ClientRegistry::remove`] is called.
     pub fn insert(&self, settings: SessionSettings, accepted: AcceptedConnection) -> Arc<ClientEntry> {
         let entry = Arc::new(ClientEntry::new(settings, accepted));
         self.accepted.fetch_add(1, Ordering::Relaxed);
@@ -183,22 +184,22 @@ impl ClientRegistry {
         entry
     }
 
-    /// Takes a closed connection off the list.
+    /// Unregisters a closed connection.
     pub fn remove(&self, id: u64) {
         self.clients.lock().remove(&id);
     }
 
-    /// The connection of that id.
+    /// The connection with this client ID.
     pub fn get(&self, id: u64) -> Option<Arc<ClientEntry>> {
         self.clients.lock().get(&id).cloned()
     }
 
-    /// How many connections there are.
+    /// The number of connections.
     pub fn len(&self) -> usize {
         self.clients.lock().len()
     }
 
-    /// All connections, by ascending id.
+    /// All connections, by ascending client ID.
     pub fn all(&self) -> Vec<Arc<ClientEntry>> {
         self.clients.lock().values().cloned().collect()
     }

@@ -1,4 +1,4 @@
-//! From an operation's outcome to reply bytes, for the commands that need no task of their own.
+//! Converts an operation's outcome to reply bytes, for commands on the fast path.
 
 use bytes::Bytes;
 use gyre_cluster::outcome::Outcome;
@@ -18,20 +18,20 @@ pub enum ReplyShape {
     Value,
     /// The integer of a read-modify-write.
     Integer,
-    /// What the command of this number in a [batch](crate::client::batch) answers.
+    /// The reply of the command with this index in a [batch](crate::client::batch).
     BatchReply(u16),
     /// Written by the command itself.
     Custom,
 }
 
 impl ReplyShape {
-    /// Whether the reply holds nothing of a client's data.
+    /// Whether the reply is always short, because it contains no stored values.
     pub fn is_short(self) -> bool {
         matches!(self, ReplyShape::Ok | ReplyShape::Integer)
     }
 }
 
-/// The string that `outcome` is answered with if it is long, sharing its record.
+/// If `outcome` is a record with a long string, returns that string without copying it.
 pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
     let Outcome::Record(record) = outcome else { return None };
     match record.view(UnixMillis(now_wall_ms)) {
@@ -42,7 +42,7 @@ pub fn long_string(outcome: &Outcome, now_wall_ms: u64) -> Option<Bytes> {
     }
 }
 
-/// What a record shows at some time, which is a string.
+/// A record, and a time at which its value is a string.
 struct LongString(Record, UnixMillis);
 
 impl AsRef<[u8]> for LongString {
@@ -84,7 +84,7 @@ pub fn render(outcome: &Outcome, shape: ReplyShape, resp: Resp, now_wall_ms: u64
     }
 }
 
-/// Writes what [`elements::reply`] makes of `reply`, without making it.
+/// Writes the same bytes as the result of [`elements::reply`], without building that intermediate reply.
 pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) {
     let items = match reply {
         CollectionReply::Bytes(bytes) => return writer.bulk(bytes),
@@ -100,7 +100,7 @@ pub fn write_collection_reply(reply: &CollectionReply, writer: &mut Writer<'_>) 
             writer.map(items.len() / 2);
             items
         }
-        // Short, or rare.
+        // The other replies are short or rare, so the conversion costs little.
         other => return elements::reply(other.clone()).write(writer),
     };
     items.iter().for_each(|item| write_collection_reply(item, writer));

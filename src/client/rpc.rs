@@ -1,4 +1,6 @@
-//! What a node asks another for on behalf of its clients that is no [job](super::transaction_request): to wait in line for a key, to end scripts, to read the users.
+//! The RPCs that nodes send each other on behalf of clients, other than
+//! [transactions](super::transaction_request): blocking on a key, managing scripts, synchronizing ACL users,
+//! refreshing write receipts, and monitoring.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,29 +24,31 @@ use crate::worker::Worker;
 use crate::worker::node::Node;
 use crate::worker::wait_queues::{WaitCondition, WaitQueueEntry};
 
-/// How long a client waits in a key's queue before it looks up the key's primary again. Well below the
+/// How long a client waits in a key's wait queue before it looks up the key's primary again. Well below the
 /// request timeout.
 const QUEUE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The delay before the next attempt if the primary does not respond.
 const PRIMARY_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// So long a client of another node keeps its place once it is woken, if nothing is heard of it: that node may be gone.
+/// How long a woken client of another node keeps its queue position if that node does not cancel the wait,
+/// for example because it has crashed.
 const WOKEN_WAITER_GRACE: Duration = Duration::from_millis(50);
-/// Begins a request to be put in line.
+/// Requests to join a key's wait queue.
 const WAIT: &[u8] = b"wait";
-/// Begins one to leave it.
+/// Requests to leave a key's wait queue.
 const CANCEL_WAIT: &[u8] = b"call-off";
-/// The request to read the users.
+/// Requests that a node reload the ACL users.
 const REFRESH_USERS: &[u8] = b"renew-users";
-/// Requests a node's copy of the users. The reply is [`HAS_COPY`] followed by the record, or empty.
+/// Requests a node's copy of the ACL users. The reply is [`HAS_COPY`] followed by the record, or empty.
 const GET_USERS: &[u8] = b"copy-users";
 const HAS_COPY: &[u8] = b"+";
-/// Requests the current counts of the receipts that follow, from the worker whose number follows them.
+/// Requests the current acknowledgment counts of receipts. The arguments are the receipts and the index of
+/// the worker that owns their ledger.
 const REFRESH_RECEIPTS: &[u8] = b"refresh-receipts";
 
-/// A place in a line, on this node or on another one. It is left when this is dropped.
+/// A position in a wait queue on this node or another one. Dropping it leaves the queue.
 pub type WaitGuard<'a> = Either<WaitQueueEntry<'a>, RemoteWaitGuard<'a>>;
 
-/// Waits in the queue on the primary of `key` until the key may have what is `wanted`. Always returns after a
+/// Waits in the queue on the primary of `key` until the key may satisfy `condition`. Always returns after a
 /// limited time, because the primary may have changed.
 pub async fn wait_for<'a>(
     cx: &'a CommandContext,
@@ -64,7 +68,7 @@ pub async fn wait_for<'a>(
         .await
         .is_none()
     {
-        // It is not there, and the next one is not known yet.
+        // The primary does not respond, and failover has not happened yet.
         tokio::time::sleep(PRIMARY_RETRY_DELAY).await;
     }
     Either::Right(guard)
@@ -88,7 +92,8 @@ impl Drop for RemoteWaitGuard<'_> {
     }
 }
 
-/// Tells `node` a request of `args` and `numbers`. `None`: it does not answer.
+/// Sends `node` an RPC that consists of `args` followed by `numbers`. Returns `None` if the node does not
+/// reply.
 pub async fn call(
     worker: &Rc<Worker>,
     node: NodeId,
@@ -105,13 +110,13 @@ pub async fn call(
     }
 }
 
-/// Has all nodes that are up go by users that have changed.
+/// Makes all live nodes reload the ACL users after a change.
 pub async fn refresh_users_on_all_nodes(cx: &CommandContext) {
     // A node that does not respond picks up the change with its periodic refresh, within a second.
     tokio::join!(refresh(cx.worker(), &cx.shared().users), call_all_peers(cx.worker(), &[REFRESH_USERS]));
 }
 
-/// Asks every other member for its copy of the users.
+/// Asks every other member for its copy of the ACL users.
 pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     let decode = |reply: Option<Vec<u8>>| match reply.as_deref().map(|reply| reply.strip_prefix(HAS_COPY)) {
         Some(Some(record)) => Record::decode(record).map_or(PeerCopy::NoReply, PeerCopy::Known),
@@ -121,7 +126,7 @@ pub async fn users_of_peers(worker: &Rc<Worker>) -> Vec<PeerCopy> {
     call_all_peers(worker, &[GET_USERS]).await.into_iter().map(decode).collect()
 }
 
-/// Has the owner of `ledger` refresh `receipts`. `None` if it does not reply.
+/// Asks the owner of `ledger` to refresh `receipts`. Returns `None` if it does not reply.
 pub async fn refresh_receipts(
     worker: &Rc<Worker>,
     ledger: LedgerId,
@@ -143,7 +148,8 @@ pub fn peers(node: &Node) -> Vec<NodeId> {
     members.map(|member| member.id).filter(|id| *id != node.id).collect()
 }
 
-/// Sends `request` to every other member, and returns their replies: `None` for one that is down or does not reply.
+/// Sends `request` to every other member, and returns their replies: `None` for one that is down or does not
+/// reply.
 pub async fn call_all_peers(worker: &Rc<Worker>, request: &[&[u8]]) -> Vec<Option<Vec<u8>>> {
     join_all(peers(worker.node()).into_iter().map(|node| call(worker, node, request, []))).await
 }
@@ -160,7 +166,8 @@ async fn wait_locally<'a>(
     waiter
 }
 
-/// Waits in line for a client of another node. Its place is kept beyond the answer, until it is called off.
+/// Waits in a key's queue on behalf of a client of another node. After this returns, the client keeps its
+/// position until it cancels the wait or [`WOKEN_WAITER_GRACE`] has passed.
 async fn wait_for_remote_client(
     worker: Rc<Worker>,
     waiter_id: u64,
@@ -185,7 +192,7 @@ async fn wait_for_remote_client(
     let _ = woken.await;
 }
 
-/// What a node asks another for that is no job.
+/// A decoded RPC from another node.
 pub(super) enum RpcRequest {
     Wait { waiter_id: u64, db: u8, key: Vec<u8>, wanted: WaitCondition, since: Hlc },
     CancelWait { waiter_id: u64 },
@@ -197,7 +204,7 @@ pub(super) enum RpcRequest {
 }
 
 impl RpcRequest {
-    /// What [`call`] has put there; `None` if these bytes are nothing of the kind.
+    /// Decodes a request that [`call`] has sent. Returns `None` if the bytes are not a valid RPC.
     pub(super) fn decode(bytes: &[u8]) -> Option<RpcRequest> {
         let mut parser = Parser::new();
         let Parsed::Request { .. } = parser.parse(bytes, &Limits::DEFAULT).ok()? else { return None };
@@ -224,7 +231,7 @@ impl RpcRequest {
         }
     }
 
-    /// Does it. Answers what [`call`] gives.
+    /// Executes the request, and returns the reply for the sender's [`call`].
     pub(super) async fn run(self, worker: &Rc<Worker>, connections: &Rc<Connections>) -> Vec<u8> {
         let (waits, shared) = (&worker.node().wait_queues, &connections.shared);
         match self {

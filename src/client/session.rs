@@ -1,7 +1,7 @@
-//! Client connections: bytes in, requests in order, replies in the same order out.
+//! The protocol state of a client connection: parses requests, dispatches them, and collects their replies.
 //!
-//! A [`Session`] knows no socket. It is *pumped*: it takes as many requests from its read buffer as may begin, starts
-//! each on the coordinator, and is told their outcomes later, by sequence number.
+//! A [`Session`] does no I/O. [`Session::process_requests`] starts as many requests from the read buffer as
+//! it may. Their outcomes arrive later, identified by sequence number.
 
 mod completion;
 mod input;
@@ -38,88 +38,89 @@ use crate::worker::backpressure::LARGE_REQUEST_BYTES;
 use crate::worker::clients::ClientPermit;
 use crate::worker::{Tick, tag_of};
 
-/// What a client is told that has subscribed in RESP2, and so cannot tell replies from messages.
+/// The error for other commands from a RESP2 subscriber, which cannot distinguish replies from messages.
 const SUBSCRIBER_MODE_ERROR: &str =
     "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
-/// What the log says of HTTP at the client port.
+/// The reason that is logged for an HTTP request on the RESP port.
 const HTTP_WARNING: &str = "it sent HTTP to the RESP port, possibly a cross-protocol attack from a web page";
 
-/// So far a session looks ahead in its buffer.
+/// How far a session looks ahead in its read buffer for keys to prefetch.
 const PREFETCH_BYTES_MAX: usize = 4 << 10;
 
 /// One client connection, without its socket.
 pub struct Session {
-    /// Its place in the worker's table; the upper half of its operations' tags.
+    /// Its index in the worker's connection table, which is also the upper half of its operations' tags.
     pub(super) index: u32,
-    /// What its commands read and change.
     pub settings: SessionSettings,
-    /// What other workers see of it.
+    /// Its entry in the client registry, which other workers can read.
     pub entry: Arc<ClientEntry>,
     /// Shared with each of its commands that runs as a task.
     permit: Rc<ClientPermit>,
-    /// Those of its worker, its own among them.
+    /// All connections of its worker.
     pub connections: Rc<Connections>,
-    /// Bytes read and not yet taken.
+    /// Received bytes that have not been processed yet.
     pub buffer: BytesMut,
-    /// Commands under way, replies to send.
+    /// Commands in flight, and unsent replies.
     pub pipeline: Pipeline,
     parser: Parser,
     needed_bytes: usize,
     /// The part of the node's memory budget that its buffered and queued requests hold.
     input_memory: Reservation,
-    /// The request at the front of the buffer, of so many bytes, is whole and waits for commands under way.
+    /// The length of the request at the front of the buffer, if it is already parsed but blocked.
     parsed_bytes: Option<usize>,
-    /// A long request that has not started yet. It is split off the read buffer, so that its arguments can be
-    /// shared without a copy.
+    /// A large request that has not started yet. It is split off the read buffer, so that its arguments can
+    /// be shared without a copy.
     long_request: Option<Bytes>,
-    /// What the next request waits for, if it does.
+    /// What the next request is waiting for, if anything.
     stall: Option<Stall>,
-    /// A command is under way that changes what it listens to. Until it is done none begins, and messages follow its reply.
+    /// Whether a command that changes its subscriptions is in flight. Until that completes, no other command
+    /// starts, and pub/sub messages are queued after its reply.
     is_subscribing: bool,
-    /// Commands that wait for those that follow them.
+    /// The batch of collection writes that is being assembled.
     pub(super) batch: Option<CommandBatch>,
-    /// Batches of several commands under way: the number of the first, and how many.
+    /// The first sequence number and the size of each in-flight batch with more than one command.
     pub(super) batches: Vec<(u32, u16)>,
-    /// Reads of collections under way, oldest first.
+    /// Collection reads in flight, oldest first.
     pub(super) lookups: VecDeque<CollectionRead>,
-    /// Of so many of the next requests the keys have been [touched](Session::prefetch_keys).
+    /// The number of upcoming requests whose keys have been [prefetched](Session::prefetch_keys).
     prefetched: usize,
-    /// For the next EXEC.
+    /// The queued commands and watched keys for the next EXEC.
     pub queue: MultiQueue,
-    /// What the EXEC under way has to do, if there was a MULTI.
+    /// The state that the running EXEC has taken over; `None` if there was no MULTI.
     pub executing: Option<(MultiState, MultiQueue)>,
-    /// Which replicas have its writes.
+    /// The replica acknowledgments of its writes, for WAIT.
     pub acknowledgements: Acknowledgements,
-    /// Shared with each command that [waits for a disconnect](super::connection::Connection::watch_for_disconnect).
+    /// Shared with each command that [waits for a
+    /// disconnect](super::connection::Connection::watch_for_disconnect).
     pub(super) disconnect_watchers: Rc<()>,
-    /// The client sends nothing more. What it has sent is still answered.
+    /// Whether the client has shut down its sending side. Requests already received still get replies.
     input_ended: bool,
-    /// No further request is taken: QUIT, a protocol error, or the node stops.
+    /// Whether it accepts no further requests, for example after QUIT or a protocol error, or during
+    /// shutdown.
     ended: bool,
 }
 
-/// What became of the request at the front of the buffer.
+/// The result of dispatching the request at the front of the buffer.
 pub enum Dispatch {
-    /// It was answered or started.
+    /// The request has started, or has already been replied to.
     Started,
-    /// It must wait for commands under way.
+    /// The request must wait for commands in flight.
     Blocked,
 }
 
 /// What a session's next request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stall {
-    /// Commands under way whose order with it matters. They end by themselves.
+    /// Conflicting commands in flight, which complete without any action by the client.
     Commands,
-    /// Room for replies. The client may take them only once it has sent all its requests.
+    /// Capacity for replies. The client may not read any replies until it has sent all its requests.
     ReplyCapacity,
     /// Capacity in the outgoing queues to peers (backpressure).
     PeerCapacity,
 }
 
 impl Session {
-    /// A session that has read nothing yet.
-    /// Its commands are numbered from `first_sequence` on.
+    /// Creates a session whose sequence numbers start at `first_sequence`.
     pub fn new(
         index: u32,
         first_sequence: u32,
@@ -157,17 +158,17 @@ impl Session {
         }
     }
 
-    /// Whether its next request waits.
+    /// Whether the next request is waiting.
     pub fn is_stalled(&self) -> bool {
         self.stall.is_some()
     }
 
-    /// Whether its next request waits until the links to peers have room.
+    /// Whether the next request is waiting for capacity in the queues to peers.
     pub fn waits_for_peer_capacity(&self) -> bool {
         self.stall == Some(Stall::PeerCapacity)
     }
 
-    /// Whether its next request waited for room that is there now.
+    /// Whether the next request was waiting for reply capacity, which is now available.
     pub fn has_regained_capacity(&self) -> bool {
         self.stall == Some(Stall::ReplyCapacity) && self.pipeline.has_capacity()
     }
@@ -186,22 +187,23 @@ impl Session {
         !self.ended && !self.input_ended && has_capacity
     }
 
-    /// Whether `buffer_bytes_max` have come that cannot begin before the client takes replies.
+    /// Whether at least `buffer_bytes_max` of requests are buffered, and none can start until the client
+    /// reads replies.
     pub fn is_input_full(&self, buffer_bytes_max: usize) -> bool {
         self.stall == Some(Stall::ReplyCapacity) && self.buffer.len() >= buffer_bytes_max
     }
 
-    /// Whether its client sends nothing more.
+    /// Whether the client has shut down its sending side.
     pub fn has_input_ended(&self) -> bool {
         self.input_ended
     }
 
-    /// Whether everything it will ever answer is answered.
+    /// Whether all commands have completed, and no more will start.
     pub fn is_finished(&self) -> bool {
         (self.ended || self.input_ended && self.stall.is_none()) && self.pipeline.in_flight() == 0
     }
 
-    /// Takes requests from the read buffer until it holds no whole one, or the next must wait.
+    /// Starts requests from the read buffer until no complete request is left, or the next one must wait.
     pub fn pump(&mut self, tick: &mut Tick<'_>) {
         let has_capacity = tick.shell.outboxes.have_capacity(tick.now.mono, false);
         self.stall = (!has_capacity).then_some(Stall::PeerCapacity);
@@ -225,7 +227,7 @@ impl Session {
                 Ok(Parsed::Request { consumed }) if consumed >= LARGE_REQUEST_BYTES => {
                     self.long_request = Some(buffer.split_to(consumed).freeze());
                     if buffer.len() <= consumed {
-                        // Else what is left would hold on to the memory of the request.
+                        // Copy the remainder, so that it does not keep the large request's allocation alive.
                         buffer = BytesMut::from(&buffer[..]);
                     }
                 }
@@ -254,8 +256,9 @@ impl Session {
         self.send_batch(tick);
     }
 
-    /// A request was taken, and `rest` follows it. If it was a read the next ones mostly are, too: their keys are touched, so that they wait
-    /// for memory together. What is no key, or is in another database by then, is touched for nothing.
+    /// Prefetches the keys of the requests in `rest` if the request that has just started is a read, because
+    /// the next ones usually are reads too. Their CPU cache misses then overlap. Prefetching an argument that
+    /// is not a key, or a key of the wrong database, is harmless.
     fn prefetch_keys(&mut self, rest: &[u8], tick: &Tick<'_>) {
         self.prefetched = self.prefetched.saturating_sub(1);
         if self.prefetched > 0 || rest.is_empty() || !self.pipeline.is_reading() {
@@ -272,7 +275,8 @@ impl Session {
         tick.node.store.prefetch(hashes.into_iter().take(self.prefetched));
     }
 
-    /// Takes `request`, which `parser` has just found, if the links to peers have room for what it may send.
+    /// Dispatches the large `request`, which `parser` has just parsed, if the queues to peers have capacity
+    /// for it.
     fn dispatch_long(&mut self, request: Bytes, parser: &Parser, tick: &mut Tick<'_>) {
         if !tick.shell.outboxes.have_capacity(tick.now.mono, true) {
             self.stall = Some(Stall::PeerCapacity);
@@ -286,7 +290,7 @@ impl Session {
         self.long_request = self.stall.map(|_| request);
     }
 
-    /// Sends the client what no command has asked for. RESP2 has no way to.
+    /// Sends the client an out-of-band push message. Does nothing in RESP2, which has no push messages.
     pub fn send_push(&mut self, push: &Reply) {
         let resp = self.settings.resp;
         if resp == Resp::Three {
@@ -294,17 +298,17 @@ impl Session {
         }
     }
 
-    /// Sends the client a message in RESP3 that it has subscribed to.
+    /// Sends the client a RESP3-encoded pub/sub message.
     pub fn deliver_message(&mut self, message: &Bytes) {
         self.pipeline.write_message(message, self.settings.resp, self.is_subscribing);
     }
 
-    /// Takes no further request; commands under way may end.
+    /// Stops accepting requests. Commands in flight still complete.
     pub fn end(&mut self) {
         self.ended = true;
     }
 
-    /// The client sends nothing more.
+    /// Records that the client has shut down its sending side.
     pub fn end_input(&mut self) {
         self.input_ended = true;
     }
@@ -321,7 +325,7 @@ impl Session {
         self.pipeline.write_immediate(|out| Writer::new(out, resp).error(&error.to_string()));
     }
 
-    /// Answers or starts one request, unless it must wait.
+    /// Starts one request or replies to it at once, unless it must wait.
     pub(super) fn dispatch(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let command = match table::resolve(args) {
             Ok(command) => command,
@@ -371,13 +375,16 @@ impl Session {
         }
     }
 
-    /// Earlier commands go by the settings of their time, and are seen in the slow log. Those on one key have taken along what they need of the
-    /// connection; a transaction looks at it while it runs, and may change it.
+    /// Whether `command` may run inline now. It must normally wait for earlier commands, which use the
+    /// settings from when they were sent and must already appear in the slow log. A connection-local command
+    /// may overlap with single-key commands, which have copied the settings that they need, but not with a
+    /// transaction, which reads and may change the settings while it runs.
     fn may_run_immediately(&self, command: &Command) -> bool {
         self.pipeline.may_start(0, if command.is_connection_local() { Access::Read } else { Access::Barrier })
     }
 
-    /// Whether it matters to others what `command` does: copies that clients keep are entered, changes told.
+    /// Whether `command` must bypass the fast path, because client-side caching must track its read, or its
+    /// write causes invalidations or keyspace notifications.
     fn is_observed(&self, command: &Command, tick: &Tick<'_>) -> bool {
         let (is_tracked, is_notified) =
             (tick.node.are_keys_tracked(), tick.config.notify_keyspace_events.is_enabled());
@@ -385,13 +392,13 @@ impl Session {
             || (is_tracked || is_notified) && command.flags.contains("write")
     }
 
-    /// Refuses a command that there is, but not now or not for this client.
+    /// Rejects a known command that this client may not run now.
     fn reject_command(&mut self, command: &Command, error: &Reply) -> Dispatch {
         self.connections.metrics.count_rejected(command);
         self.reject_request(error)
     }
 
-    /// Keeps a command for EXEC.
+    /// Queues a command for EXEC.
     fn queue(&mut self, command: &'static Command, args: Args<'_>, tick: &Tick<'_>) -> Dispatch {
         let Some(multi) = &mut self.settings.multi else { return Dispatch::Started };
         if let Err(text) = multi.add(command, args, tick.config.client_query_buffer_limit) {
@@ -430,7 +437,7 @@ impl Session {
         if let Some(tracking) = &mut self.settings.tracking
             && !(command.name.starts_with("client") || command.name == "multi")
         {
-            // It was said of this command.
+            // `CLIENT CACHING` applies only to the next command, which is this one.
             tracking.caching = None;
         }
         let (was_subscriber, earlier_user) = (self.settings.is_subscriber(), self.settings.user.id);
@@ -443,7 +450,7 @@ impl Session {
         };
         let reply = run(&mut cx, args).unwrap_or_else(Reply::from);
         if was_subscriber && !self.settings.is_subscriber() {
-            // It was RESET.
+            // The command was RESET.
             let handle = tracking::client_handle(tick.worker.index, self.index, self.settings.id);
             channels::unsubscribe_all(tick, &self.connections.shared, handle);
         }
@@ -457,7 +464,7 @@ impl Session {
         if let Reply::Error(text) = &reply {
             self.count_failure(command, text);
         }
-        // CLIENT REPLY OFF and SKIP are themselves not answered.
+        // CLIENT REPLY OFF and SKIP get no reply themselves.
         match self.settings.reply_mode {
             ReplyMode::On => {
                 let resp = self.settings.resp;
@@ -532,7 +539,7 @@ impl Session {
         Dispatch::Started
     }
 
-    /// Takes a command into the pipeline and into the statistics.
+    /// Adds a command to the pipeline and the client's statistics, and returns its sequence number.
     pub(super) fn begin(
         &mut self,
         command: &'static Command,
@@ -557,7 +564,7 @@ impl Session {
     fn mark_command_started(&self, command: &'static Command, tick: &Tick<'_>) {
         self.entry.mark_active(tick.now.mono);
         self.entry.last_command.store(command.index(), Ordering::Relaxed);
-        // Only this worker writes it.
+        // Only this worker writes the counter, so it needs no atomic increment.
         let commands = self.entry.commands.load(Ordering::Relaxed);
         self.entry.commands.store(commands + 1, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! What a connection has chosen for itself: database, protocol, levels, name, reply mode.
+//! The settings of one connection: database, protocol, consistency levels, name, reply mode and so on.
 
 use std::sync::Arc;
 
@@ -16,28 +16,29 @@ use crate::config::Config;
 /// Whether replies are sent (`CLIENT REPLY`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReplyMode {
-    /// Every command is answered.
+    /// Every command gets a reply.
     #[default]
     On,
-    /// None is.
+    /// No command gets a reply.
     Off,
-    /// The reply of the next command is left out; set by `CLIENT REPLY SKIP`.
+    /// `CLIENT REPLY SKIP` has just run, so the next command gets no reply.
     SkipNext,
-    /// That command is at hand.
+    /// The current command is the one that gets no reply.
     Skip,
 }
 
-/// Commands that are queued for EXEC.
+/// The number and size of the commands that are queued for EXEC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MultiState {
     pub count: usize,
     pub bytes: usize,
-    /// One was refused: EXEC does nothing.
+    /// Whether a command was rejected, so that EXEC will abort.
     pub is_aborted: bool,
 }
 
 impl MultiState {
-    /// Takes one more command, unless that makes more than `bytes_max` (`client-query-buffer-limit`). The error is what to answer.
+    /// Counts one more queued command. Returns the error reply if the command is not allowed in a
+    /// transaction, or if the queue exceeds `bytes_max` (`client-query-buffer-limit`).
     pub fn add(&mut self, command: &Command, args: Args<'_>, bytes_max: usize) -> Result<(), &'static str> {
         self.bytes += args.bytes() + size_of::<Arguments>();
         if command.flags.contains("no_multi") {
@@ -61,7 +62,7 @@ pub struct SessionSettings {
     pub selected_by: Option<UserId>,
     /// RESP2 until `HELLO 3`.
     pub resp: Resp,
-    /// Whether it has to be looked at what the connection sends.
+    /// Which access checks the connection's requests need.
     pub auth_state: AuthState,
     /// The authenticated user, or `default` before authentication.
     pub user: Arc<User>,
@@ -71,9 +72,9 @@ pub struct SessionSettings {
     pub library_name: Vec<u8>,
     /// `CLIENT SETINFO LIB-VER`.
     pub library_version: Vec<u8>,
-    /// The levels of its operations.
+    /// The consistency levels of its operations.
     pub levels: Levels,
-    /// What `READONLY` put aside: the read level to return to on `READWRITE`.
+    /// The levels that `READONLY` has saved, so that `READWRITE` can restore the read level.
     pub levels_before_readonly: Option<Levels>,
     /// Whether replies are sent.
     pub reply_mode: ReplyMode,
@@ -81,22 +82,22 @@ pub struct SessionSettings {
     pub no_evict: bool,
     /// `CLIENT NO-TOUCH`.
     pub no_touch: bool,
-    /// `CLIENT TRACKING`: it keeps copies of what it reads.
+    /// `CLIENT TRACKING`: set if the client caches the values that it reads.
     pub tracking: Option<ClientTracking>,
-    /// To how many names of each kind it listens.
+    /// The numbers of channels, patterns and shard channels that it subscribes to.
     pub subscriptions: ByKind<usize>,
-    /// `MONITOR`: the name under which nodes know it.
+    /// `MONITOR`: the ID with which it polls the nodes.
     pub monitor: Option<u64>,
-    /// What is queued since MULTI.
+    /// Set between MULTI and EXEC.
     pub multi: Option<MultiState>,
-    /// How many keys it watches.
+    /// The number of keys that it watches.
     pub watched: usize,
-    /// The connection is to be closed once the reply at hand is out (QUIT, a protocol error).
+    /// Whether to close the connection after the current reply, as for QUIT.
     pub close_after_reply: bool,
 }
 
 impl SessionSettings {
-    /// Those of a new connection.
+    /// The settings of a new connection.
     pub fn new(id: u64, config: &Config) -> SessionSettings {
         SessionSettings {
             id,
@@ -122,7 +123,7 @@ impl SessionSettings {
         }
     }
 
-    /// Whether the command at hand is not to be answered; uses `CLIENT REPLY SKIP` up.
+    /// Whether the current command's reply is suppressed. Consumes a pending `CLIENT REPLY SKIP`.
     pub fn take_reply_suppression(&mut self) -> bool {
         match self.reply_mode {
             ReplyMode::On => false,
@@ -134,7 +135,7 @@ impl SessionSettings {
         }
     }
 
-    /// A command is refused with the error `text`: EXEC will do nothing.
+    /// Aborts the open MULTI block, if any, because a command was rejected with the error `text`.
     pub fn abort(&mut self, text: &str) {
         if text.starts_with(EXEC_ABORT_PREFIX) {
             (self.multi, self.watched) = (None, 0);
@@ -143,7 +144,7 @@ impl SessionSettings {
         }
     }
 
-    /// Whether it is sent things without asking again: a subscriber or a monitor.
+    /// Whether the client receives messages without sending requests, as a subscriber or a monitor.
     pub fn is_subscriber_or_monitor(&self) -> bool {
         self.is_subscriber() || self.monitor.is_some()
     }

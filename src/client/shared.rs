@@ -1,4 +1,4 @@
-//! What the client connections of a node share, across its workers.
+//! The state that the client connections of all workers share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,11 +22,11 @@ use crate::client::tracking::InvalidationBarrier;
 use crate::client::transaction::GroupKey;
 use crate::worker::clients::ClientPermits;
 
-/// See the module's documentation.
+/// The node-wide state of the client layer.
 pub struct SharedState {
     pub clients: ClientRegistry,
     pub users: Users,
-    /// How many of them wait because they asked to.
+    /// The number of clients that are waiting in a blocking command.
     pub blocked: AtomicUsize,
     /// The HTTP connections, which have a limit of their own.
     pub http: ClientPermits,
@@ -36,22 +36,22 @@ pub struct SharedState {
     pub slowlog: SlowLog,
     pub meter: RateMeter,
     pub monitors: Monitors,
-    /// What SCAN has read ahead.
+    /// The keys that SCAN has read ahead.
     pub scan_read_ahead: ReadAheadCache,
-    /// What clients keep of what they have read.
+    /// The keys that clients have in their client-side caches.
     pub tracking_table: Mutex<TrackingTable>,
-    /// The last time that clients were told of old copies.
+    /// The barrier of the most recent client-side cache invalidations.
     pub last_invalidation: Mutex<InvalidationBarrier>,
     /// Pub/sub subscriptions.
     pub channels: Mutex<PubSubRouter>,
-    /// Messages on their way from one worker to the clients of another.
+    /// Pub/sub messages that are queued for the clients of each worker.
     pub delivery_queues: DeliveryQueues,
     pub scripts: Scripts,
-    /// On which worker jobs of a group run.
+    /// The index of the worker that runs each active transaction group.
     pub groups: Mutex<HashMap<GroupKey, usize>>,
 }
 
-/// One client that waits because it asked to. Dropped when it is answered or gone.
+/// Counts one client as blocked until it is dropped, when the command completes or the client disconnects.
 pub struct BlockedClientGuard<'a>(&'a AtomicUsize);
 
 impl Drop for BlockedClientGuard<'_> {
@@ -61,7 +61,8 @@ impl Drop for BlockedClientGuard<'_> {
 }
 
 impl SharedState {
-    /// For a node with `workers` workers, whose requests in progress may hold `request_bytes_max` together.
+    /// Creates the state for a node with `workers` workers, whose requests in progress may hold
+    /// `request_bytes_max` together.
     pub fn new(workers: usize, request_bytes_max: usize) -> SharedState {
         SharedState {
             clients: ClientRegistry::default(),

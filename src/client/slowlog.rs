@@ -1,4 +1,4 @@
-//! SLOWLOG: the last commands that took long, with their arguments cut short.
+//! SLOWLOG: the most recent slow commands, with truncated arguments.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -13,34 +13,34 @@ use crate::config::Config;
 const ARGUMENTS_MAX: usize = 32;
 /// How many bytes of an argument an entry keeps, as in Redis.
 const ARGUMENT_BYTES_MAX: usize = 128;
-/// What stands for the arguments of a hot command (GET, SET, INCR, DECR, INCRBY, DECRBY, DEL of one key).
+/// The placeholder for the arguments of a fast-path command, such as GET, SET or INCR.
 pub const ARGUMENTS_OMITTED: &[u8] = b"(arguments not kept)";
-/// What stands for a password.
+/// The placeholder for a password.
 const REDACTED: &[u8] = b"(redacted)";
 
 /// One slow command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlowEntry {
-    /// Increases from entry to entry, from 0 at the start of the node; a reset does not take it back.
+    /// Increases with each entry, from 0 at startup. `SLOWLOG RESET` does not reset it.
     pub id: u64,
-    /// When the command ended, Unix seconds.
+    /// When the command completed.
     pub unix_seconds: u64,
-    /// How long it took, from its arrival to its answer.
+    /// The duration from its arrival to its reply.
     pub micros: u64,
-    /// Its name and arguments, at most 32 of at most 128 bytes and a note of what was cut off.
+    /// Its name and arguments, shortened by [`shorten_arguments`].
     pub arguments: Vec<Vec<u8>>,
     pub address: SocketAddr,
     pub client_name: Vec<u8>,
 }
 
-/// The ring of slow commands. Shared by the workers; locked only for a command that was slow.
+/// A bounded log of slow commands that all workers share. The lock is taken only for a command that was slow.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     next_id: AtomicU64,
     entries: Mutex<VecDeque<SlowEntry>>,
 }
 
-/// Whether a command of `micros` belongs into SLOWLOG.
+/// Whether a command that took `micros` belongs in the slow log.
 #[inline]
 pub fn is_slow(config: &Config, micros: u64) -> bool {
     u64::try_from(config.slowlog_log_slower_than_micros).is_ok_and(|threshold| micros >= threshold)
@@ -70,7 +70,7 @@ impl SlowLog {
         self.entries.lock().iter().take(count).cloned().collect()
     }
 
-    /// How many entries there are.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.entries.lock().len()
     }
@@ -95,7 +95,7 @@ pub fn shorten<'a>(arguments: impl ExactSizeIterator<Item = &'a [u8]>) -> Vec<Ve
     logged.chain(rest).collect()
 }
 
-/// Whether argument `at` is a password or its user, of AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
+/// Whether the argument at `index` is a credential in AUTH, `HELLO … AUTH`, `CONFIG SET` or `ACL SETUSER`.
 fn is_password(arguments: &[&[u8]], at: usize) -> bool {
     let is = |at: usize, name: &str| arguments.get(at).is_some_and(|argument| is(argument, name));
     let follows = |names: &[&str]| at > 0 && names.iter().any(|name| is(at - 1, name));
@@ -110,7 +110,7 @@ fn is_password(arguments: &[&[u8]], at: usize) -> bool {
         || is_set && follows(&["requirepass", "cluster-secret", "cluster-secret-secondary", "masterauth"])
 }
 
-/// An argument as Redis logs it.
+/// Truncates a long argument as Redis does.
 pub fn truncate(argument: &[u8]) -> Vec<u8> {
     match argument.split_at_checked(ARGUMENT_BYTES_MAX) {
         Some((start, rest)) if !rest.is_empty() => {

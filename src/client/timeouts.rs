@@ -1,4 +1,4 @@
-//! How long the node waits for a client to do its part.
+//! The timeouts and output limits that close idle or slow client connections.
 
 use std::time::Duration;
 
@@ -8,23 +8,24 @@ use crate::client::access::AuthState;
 use crate::client::session::Session;
 use crate::config::{Config, OutputLimit};
 
-/// How long a client may take to log in, if it must, since it connected or last tried to.
+/// The time limit for authenticating, from when the client connected or last tried.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long a client may take no reply while it has sent as much as it may.
+/// How long a client may stop reading replies while its input buffer is full, or while it holds scarce
+/// memory.
 const STALL_TIME_MAX: Duration = Duration::from_secs(60);
-/// What a client that has not logged in may leave unread, beyond what its socket takes.
+/// The output limit of an unauthenticated client, in addition to what the socket buffers.
 const UNAUTHENTICATED_OUTPUT_LIMIT: OutputLimit =
     OutputLimit { hard_bytes: 1 << 10, soft_bytes: 0, soft_seconds: 0 };
 
-/// What a client has left unread.
+/// Checks a client's unread output against its hard and soft limits.
 #[derive(Debug, Default)]
 pub struct OutputLimitTracker {
-    /// Since when that is more than may be for long.
+    /// Since when the output has exceeded the soft limit.
     above_since: Option<MonoMicros>,
 }
 
 impl OutputLimitTracker {
-    /// Whether `bytes` are more than `limit` allows at `now`, as Redis reckons.
+    /// Whether `bytes` of unread output exceed `limit` at `now`, by the same rules as in Redis.
     pub fn exceeds_limit(&mut self, bytes: usize, limit: OutputLimit, now: MonoMicros) -> bool {
         let is_above = limit.soft_bytes > 0 && bytes > limit.soft_bytes;
         self.above_since = is_above.then(|| self.above_since.unwrap_or(now));
@@ -35,7 +36,7 @@ impl OutputLimitTracker {
 }
 
 impl Session {
-    /// How much it may leave unread.
+    /// The limit on this client's unread output.
     pub fn output_limit(&self, config: &Config) -> OutputLimit {
         if self.settings.auth_state == AuthState::Unauthenticated {
             return UNAUTHENTICATED_OUTPUT_LIMIT;
@@ -44,7 +45,7 @@ impl Session {
         if self.settings.is_subscriber_or_monitor() { limits.pubsub } else { limits.normal }
     }
 
-    /// Why its connection is to be closed at `now`, if it is.
+    /// The reason to close this connection at `now`, if there is one.
     pub fn close_reason(&self, now: MonoMicros, config: &Config) -> Option<&'static str> {
         let idle_time = now.since(self.entry.last_active());
         let timeout = Duration::from_secs(config.timeout_seconds);
@@ -79,7 +80,7 @@ mod tests {
     use crate::client::settings::SessionSettings;
     use crate::client::shared::SharedState;
 
-    /// Whether a client that connected after a second, and did nothing since, is closed `seconds` after that.
+    /// Whether a client that has been idle for `seconds` since it connected is closed.
     fn is_closed(authenticated: bool, timeout_seconds: u64, seconds: u64) -> bool {
         let settings = SessionSettings {
             auth_state: if authenticated { AuthState::Unrestricted } else { AuthState::Unauthenticated },

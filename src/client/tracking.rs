@@ -1,5 +1,7 @@
-//! `CLIENT TRACKING`: clients keep copies of what they read, and are told when these are old. Which copies there are
-//! [`TrackingTable`] knows, for all workers; here is how changes reach it and how clients are told.
+//! `CLIENT TRACKING`: clients cache the values that they read, and receive invalidations when those change.
+//!
+//! The [`TrackingTable`] records the cache entries of the clients on all workers. This module reports changes
+//! to it, and sends the resulting invalidations.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,22 +16,22 @@ use crate::client::shared::SharedState;
 use crate::client::table::Command;
 use crate::worker::Worker;
 
-/// Where clients of RESP2 hear which copies are old.
+/// The pub/sub channel on which RESP2 clients receive invalidations.
 const CHANNEL: &str = "__redis__:invalidate";
 
-/// What a client wants to be told of.
+/// A client's tracking options.
 #[derive(Clone, Debug)]
 pub struct ClientTracking {
     pub mode: TrackingMode,
-    /// `BCAST`: it is told of every key that begins with one of these. Empty without that.
+    /// `BCAST`: the client receives invalidations for all keys with one of these prefixes. Otherwise empty.
     pub prefixes: Vec<Vec<u8>>,
-    /// `NOLOOP`: it is not told of what it changes itself.
+    /// `NOLOOP`: the client receives no invalidations for its own writes.
     pub no_loop: bool,
-    /// `REDIRECT`: another connection of this node is told instead.
+    /// `REDIRECT`: another connection on this node receives the invalidations.
     pub redirect: Option<Redirect>,
-    /// What `CLIENT CACHING` has said of the next command.
+    /// `CLIENT CACHING`: whether the next command's reply is cached.
     pub caching: Option<bool>,
-    /// The sequence number of the last command whose reply it keeps.
+    /// The sequence number of the last command whose reply the client caches.
     pub last_cached: Option<u32>,
     /// Held only for its reference count, which
     /// [`Node::are_keys_tracked`](crate::worker::node::Node::are_keys_tracked) reads.
@@ -39,15 +41,15 @@ pub struct ClientTracking {
 /// The connection that receives invalidations instead of the tracking client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Redirect {
-    /// The id of the client.
+    /// The target's client ID.
     pub client: u64,
-    /// Its connection.
+    /// The target's connection.
     pub handle: TrackingClientId,
     /// The target has disconnected, so invalidations are dropped.
     pub is_broken: bool,
 }
 
-/// Which reads are copied.
+/// Which reads the client caches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TrackingMode {
     /// All of them.
@@ -60,12 +62,13 @@ pub enum TrackingMode {
 }
 
 impl ClientTracking {
-    /// Whether the client keeps what the next command reads.
+    /// Whether the client caches what the next command reads. Consumes a pending `CLIENT CACHING`.
     pub fn is_next_cached(&mut self) -> bool {
         self.caching.take().unwrap_or(self.mode != TrackingMode::OptIn)
     }
 
-    /// Whether the client keeps what `command`, which begins as number `sequence`, reads: be it by the commands that it runs.
+    /// Whether the client caches what `command` reads, either itself or through the commands that it runs. If
+    /// so, records its `sequence` number.
     pub fn caches_reply(&mut self, command: &Command, sequence: u32) -> bool {
         let reads = command.flags.contains("readonly")
             || matches!(command.name, "exec" | "eval" | "evalsha" | "fcall");
@@ -76,24 +79,26 @@ impl ClientTracking {
         is_cached
     }
 
-    /// Whether the client may keep `key` at all.
+    /// Whether `key` matches the client's prefixes, if it has any.
     pub fn covers(&self, key: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 }
 
-/// The connection at `index` of worker `worker`, of client `client`.
+/// Packs a worker index, a connection index and a client ID into a handle that identifies the connection on
+/// this node.
 pub fn client_handle(worker: usize, index: u32, client: u64) -> TrackingClientId {
     TrackingClientId((worker as u128) << 96 | u128::from(index) << 64 | u128::from(client))
 }
 
-/// The worker, the place and the client of `handle`.
+/// The worker index, connection index and client ID in `handle`.
 #[expect(clippy::cast_possible_truncation, reason = "each part was packed from a value of this width")]
 pub fn unpack_handle(TrackingClientId(handle): TrackingClientId) -> (usize, u32, u64) {
     ((handle >> 96) as usize, (handle >> 64) as u32, handle as u64)
 }
 
-/// What a client is told that is to forget its copies of `keys`; of all, if one of these has no name.
+/// The RESP3 push message for `invalidations`. If one of them has no key, the message invalidates the whole
+/// cache.
 pub fn invalidation(keys: &[Invalidation]) -> Reply {
     let mut names: Option<Vec<Reply>> =
         keys.iter().map(|entry| entry.key.as_deref().map(Reply::bulk)).collect();
@@ -102,19 +107,20 @@ pub fn invalidation(keys: &[Invalidation]) -> Reply {
     Reply::Push(vec![Reply::bulk("invalidate"), names.map_or(Reply::Null, Reply::Array)])
 }
 
-/// The same as a message of RESP2, for a client that has subscribed to this channel so as to be told.
+/// The RESP2 form of [`invalidation_push`]: a pub/sub message on [`CHANNEL`].
 pub fn invalidation_message(keys: &[Invalidation]) -> Reply {
     let Reply::Push(mut parts) = invalidation(keys) else { return Reply::Null };
     Reply::Array([Reply::bulk("message"), Reply::bulk(CHANNEL)].into_iter().chain(parts.pop()).collect())
 }
 
-/// What a client is told in RESP3 whose [`Redirect`] is gone.
+/// The RESP3 push message that tells a client that its [`Redirect`] target has disconnected.
 pub fn redirect_broken_push(client: u64) -> Reply {
     Reply::Push(vec![Reply::bulk("tracking-redir-broken"), number(client)])
 }
 
 impl Session {
-    /// Tells the client which of its copies are old. A reply that is still to come may bring such a copy: then once more behind that.
+    /// Sends `invalidations` to the client at once. If a cacheable reply is still pending, it may contain a
+    /// stale value, so they are sent again after that reply.
     pub fn send_invalidations(&mut self, invalidations: &[Invalidation]) {
         let push = invalidation(invalidations);
         self.send_push(&push);
@@ -126,7 +132,7 @@ impl Session {
         }
     }
 
-    /// Tells the client which copies of another one are old.
+    /// Sends this client the invalidations that another client has redirected to it.
     pub fn send_redirected_invalidations(&mut self, invalidations: &[Invalidation]) {
         let resp = self.settings.resp;
         if resp == Resp::Three {
@@ -148,12 +154,12 @@ impl Session {
     }
 }
 
-/// That clients are being told of old copies.
+/// Lets a task wait until a set of invalidations has been sent.
 #[derive(Clone, Default)]
 pub struct InvalidationBarrier(Option<watch::Receiver<()>>);
 
 impl InvalidationBarrier {
-    /// Waits until all that can be told have been sent it.
+    /// Waits until the invalidations have been sent to all clients that can receive them.
     pub async fn sent(self) {
         if let Some(mut done) = self.0 {
             // No value is ever sent: this returns when the sender is dropped.
@@ -187,7 +193,7 @@ pub fn invalidate(
 
 async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed_by: Option<u64>) {
     let (guard, mut all_sent) = mpsc::channel::<()>(1);
-    // Each reader's together, and the readers of each worker.
+    // Sorting groups the invalidations by worker, and then by client.
     invalidations.sort();
     invalidations.dedup();
     let mut invalidations = invalidations.into_iter().peekable();
@@ -210,7 +216,8 @@ async fn send(worker: &Rc<Worker>, mut invalidations: Vec<Invalidation>, changed
     let _ = all_sent.recv().await;
 }
 
-/// Has `target` told which copies are old of the client that the first of them names. That client hears of it if `target` is gone.
+/// Sends one client's `invalidations` to its redirect `target`. If `target` has disconnected, notifies that
+/// client.
 fn redirect(worker: &Rc<Worker>, target: TrackingClientId, keys: Vec<Invalidation>, guard: mpsc::Sender<()>) {
     worker.node().on_worker(unpack_handle(target).0, move |worker| {
         let is_connected = worker.clients().invalidate_redirected(worker, target, &keys);

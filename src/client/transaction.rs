@@ -1,8 +1,8 @@
-//! Transactions as clients see them: EXEC, scripts, and every command that changes several keys.
+//! Executes client transactions: EXEC, scripts, and every command that writes several keys.
 //!
 //! The commands run optimistically on this node's data, overlaid with the transaction's write set, which is
-//! then committed. If a key has changed since it was read, they run again, so they must have no visible effect
-//! before the commit. Pub/sub messages are buffered until then.
+//! then committed. If a key has changed since it was read, they run again, so they must have no visible
+//! effect before the commit. Pub/sub messages are buffered until then.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -31,18 +31,19 @@ use crate::client::footprint::Footprint;
 use crate::client::rpc;
 use crate::client::transaction_request::{ChangedKeys, TransactionRequest};
 
-/// For so long a transaction is tried, at least, while others change its keys.
+/// A transaction that keeps conflicting is retried for at least this long.
 const RETRY_DURATION_MIN: Duration = Duration::from_secs(2);
-/// And at least so often.
+/// It also gets at least this many attempts.
 const ATTEMPTS_MIN: usize = 4;
-/// From this try on, reads go to all replicas. A replica that is behind on one key rejects the whole transaction, so the commit may
-/// need a particular replica, and a quorum read does not repair a replica that it has not asked.
+/// From this attempt on, reads go to all replicas. A replica that is behind on one key rejects the whole
+/// transaction, so the commit may need a particular replica, and a quorum read repairs only the replicas that
+/// it queries.
 const READ_ALL_FROM_ATTEMPT: usize = 3;
-/// After so many it is done together with others that hold each other up.
+/// After this many conflicting attempts, a transaction joins the group commit of contended transactions.
 const UNGROUPED_ATTEMPTS: usize = 1;
 /// A transaction yields to the event loop at this interval.
 const TIME_SLICE: Duration = Duration::from_millis(5);
-/// No more jobs are done together.
+/// A running group of this size accepts no further members.
 const GROUP_SIZE_MAX: usize = 256;
 
 const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
@@ -52,33 +53,34 @@ const TOO_MANY_CONFLICTS: CommandError = CommandError::text(
 /// How reads and writes of an aborted transaction fail. The client receives the reason for the abort instead.
 const ABORTED: Failure = Failure::Overloaded;
 
-/// A transaction that runs.
+/// The state of one attempt to run a transaction.
 pub struct Transaction {
-    /// The time, which stands still.
+    /// The current time, which is frozen for the whole attempt.
     pub now: UnixMillis,
     pub write_set: RefCell<WriteSet>,
-    /// Whether it reads at the level of its client. Else what this node holds is enough: the others compare it.
+    /// Whether it reads at the client's consistency level. Otherwise it reads a single replica, preferably
+    /// the local one, and relies on the other replicas to validate the reads at commit.
     reads_at_client_level: bool,
-    /// Whether each read first tries to compare, and so to repair, all replicas.
+    /// Whether each read is preceded by a read at level ALL, which repairs all replicas.
     reads_all_replicas: bool,
-    /// What it has seen does not do, and may be out of date.
+    /// Set if the result depends on a read that may be stale. See [`Transaction::retry_if_stale`].
     needs_fresh_retry: Cell<bool>,
-    /// A script of it was killed. None of what that has written may remain.
+    /// Whether one of its scripts was killed, so that the attempt's writes must be discarded.
     is_killed: Cell<bool>,
-    /// A key could not be read.
+    /// The failure of a read, if any.
     failure: Cell<Option<Failure>>,
-    /// The limit that it has exceeded. It then fails as a whole.
+    /// The error of a limit that it has exceeded, which fails the whole transaction.
     aborted_by: RefCell<Option<CommandError>>,
     /// The memory of its read set, write set, replies and messages.
     pub footprint: Footprint,
-    /// When it began, or last yielded.
+    /// When it started or last yielded.
     slice_started: Cell<Instant>,
     messages: RefCell<Vec<PendingMessage>>,
-    /// That of the job that is running.
+    /// Collects the keys changed by the request that is currently running, if that request tracks them.
     changed: RefCell<Option<ChangedKeys>>,
 }
 
-/// A message to be published.
+/// A pub/sub message that is published after the commit.
 struct PendingMessage {
     kind: SubscriptionKind,
     channel: Vec<u8>,
@@ -111,7 +113,7 @@ impl Transaction {
         }
     }
 
-    /// What it sees of `key`.
+    /// Reads `key` as this transaction sees it, including its own writes.
     pub async fn read(&self, cx: &CommandContext, key: KeyRef<'_>) -> Outcome {
         self.yield_if_due().await;
         if !self.try_read_locally(cx, key)
@@ -122,7 +124,8 @@ impl Transaction {
         Outcome::Record(self.write_set.borrow().get(key).cloned().unwrap_or_default().detached())
     }
 
-    /// Reads `keys`, which it is going to need. One after the other they would each wait: for memory, the disk, or another node.
+    /// Adds `keys` to the read set concurrently. If they were read one at a time, each would wait separately
+    /// for memory, the disk or another node.
     pub async fn read_all(
         &self,
         cx: &CommandContext,
@@ -158,7 +161,7 @@ impl Transaction {
         record.is_some_and(|record| self.add_to_read_set(cx, key, record).is_ok())
     }
 
-    /// Adds `record` to the read set, or aborts if it does not fit.
+    /// Adds `record` to the read set, or aborts the transaction if that exceeds the memory budget.
     fn add_to_read_set(&self, cx: &CommandContext, key: KeyRef<'_>, record: Record) -> Result<(), Failure> {
         if let Err(error) = self.footprint.add_read(cx, key, &record) {
             self.abort(&error);
@@ -184,7 +187,7 @@ impl Transaction {
             })
         };
         if self.reads_all_replicas {
-            // It fails if a replica is down, and the commit does not need that replica then.
+            // This read fails if a replica is down, but then the commit does not need that replica.
             let _ = read(Level::strict(Consistency::All)).await;
         }
         match read(level).await {
@@ -195,7 +198,7 @@ impl Transaction {
         self.failure.get().map_or(Ok(()), Err)
     }
 
-    /// Changes `key`, as it sees it.
+    /// Applies `rmw` to `key` in the write set.
     pub async fn rmw(&self, cx: &CommandContext, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Outcome {
         self.yield_if_due().await;
         if !self.try_read_locally(cx, key)
@@ -222,7 +225,7 @@ impl Transaction {
         result.map_or_else(Outcome::Rejected, Outcome::Modified)
     }
 
-    /// Fails the transaction as a whole with `error`, unless an earlier error has done so.
+    /// Aborts the whole transaction with `error`, unless it is already aborted.
     pub fn abort(&self, error: &CommandError) {
         self.aborted_by.borrow_mut().get_or_insert_with(|| error.clone());
     }
@@ -236,24 +239,27 @@ impl Transaction {
         self.aborted_by.borrow().is_some()
     }
 
-    /// The job that is running has changed `key`.
+    /// Records that the running request has changed `key`.
     pub fn record_changed_key(&self, key: KeyRef<'_>) {
         if let Some(changed) = &*self.changed.borrow() {
             changed.borrow_mut().insert((key.db, key.key.to_vec()));
         }
     }
 
-    /// What it has seen is not what its client wants. If it may be out of date it runs again.
+    /// Called when a WATCH check has failed. If this attempt used possibly stale local reads, it is retried
+    /// at the client's read level before EXEC aborts.
     pub fn retry_if_stale(&self) {
         self.needs_fresh_retry.set(!self.reads_at_client_level);
     }
 
-    /// A script of it was killed: all others run again.
+    /// Marks the running script as killed. The attempt is discarded, and the other requests in its group run
+    /// again.
     pub fn kill(&self) {
         self.is_killed.set(true);
     }
 
-    /// Publishes `message` after the commit, or aborts if it does not fit in memory. `cx` belongs to this transaction.
+    /// Publishes `message` after the commit, or aborts if it does not fit in memory. `cx` belongs to this
+    /// transaction.
     pub fn queue_message(&self, cx: &CommandContext, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         if self.footprint.add_value(cx, size_of::<PendingMessage>() + channel.len() + message.len()).is_ok() {
             self.messages.borrow_mut().push(PendingMessage {
@@ -265,24 +271,25 @@ impl Transaction {
     }
 }
 
-/// Jobs that wait for one of the same [group](GroupKey). They are done together with the next.
+/// The requests that are queued for the next commit of each active [group](GroupKey).
 pub type Groups = RefCell<HashMap<GroupKey, Vec<GroupMember>>>;
 
-/// What jobs have in common that are done together: their levels, and the hash of their first key. Those that are contended have none.
+/// Identifies the requests that commit together: their consistency levels, and the hash of their first key.
+/// The hash is `None` for contended requests, which share one group.
 pub type GroupKey = (Levels, Option<u64>);
 
-/// A job on its way, for a client that waits.
+/// One client's transaction request in a group.
 pub struct GroupMember {
     cx: CommandContext,
     request: Rc<TransactionRequest>,
     reply_sender: Option<oneshot::Sender<Reply>>,
-    /// What it is answered, if it does nothing any more.
+    /// The reply of a request whose script was killed. Such a request does not run again.
     killed_reply: Option<Reply>,
-    /// Its arguments count against the memory budget while it waits for another group.
+    /// The memory of its arguments, which counts against the budget while the request is queued.
     queued: Cell<Footprint>,
 }
 
-/// Does `request` on this node: its reply is true once all that it has written is where it belongs.
+/// Runs `request` on this node, and returns its reply once its writes are committed.
 ///
 /// Group commit: requests with the same first key that arrive meanwhile run one after the other on the same
 /// write set, and commit together. A busy queue therefore costs one round trip per group, not per request.
@@ -326,7 +333,7 @@ pub async fn run(cx: &CommandContext, request: &Rc<TransactionRequest>) -> Reply
     own_reply
 }
 
-/// Those that wait for the job before them. Without any there is no group any more.
+/// Takes the requests that are queued for the group's next commit. If there are none, removes the group.
 fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMember>> {
     let mut groups = cx.connections().groups.borrow_mut();
     let next = std::mem::take(groups.get_mut(&group_key)?);
@@ -340,7 +347,8 @@ fn next_group(cx: &CommandContext, group_key: GroupKey) -> Option<Vec<GroupMembe
     Some(next).filter(|next| !next.is_empty())
 }
 
-/// Does all `members`, and those that come meanwhile. Answers the reply of the first.
+/// Runs `members`, and the requests that join meanwhile, and sends each its reply. If the first member has no
+/// reply channel, its reply is returned instead.
 async fn run_group(groups: &Groups, group_key: GroupKey, mut members: Vec<GroupMember>) -> Reply {
     let replies = run_as_group(&mut members, |members| {
         if members.len() < GROUP_SIZE_MAX
@@ -374,7 +382,7 @@ impl GroupMember {
 
     async fn run(&self, transaction: &Rc<Transaction>) -> Reply {
         drop(self.queued.take());
-        // What an earlier run has changed does not count.
+        // Discard the changed keys of an earlier attempt.
         transaction
             .changed
             .replace(self.request.changed.clone().inspect(|changed| changed.borrow_mut().clear()));
@@ -388,7 +396,7 @@ impl GroupMember {
         }
     }
 
-    /// Does it with all others that are contended.
+    /// Runs the request again, in the group of contended requests.
     async fn run_contended(&self, keys: &[KeyBuf]) -> Reply {
         match &self.killed_reply {
             Some(reply) => reply.clone(),
@@ -404,7 +412,8 @@ impl GroupMember {
     }
 }
 
-/// Does all `members` as one transaction, with those that `join` adds while they run. Answers the reply of each.
+/// Runs all `members` as one transaction, including those that `add_members` appends while they run. Returns
+/// the reply of each.
 async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<GroupMember>)) -> Vec<Reply> {
     let Some(cx) = members.first().map(|first| first.cx.copy()) else { return Vec::new() };
     let (started_at, mut locked_by, mut reads_at_client_level) = (cx.worker().now().mono, None, false);
@@ -412,7 +421,8 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
     for attempt in 1.. {
         let transaction = Rc::new(Transaction::new(cx.now(), reads_at_client_level, attempt));
         if reads_at_client_level {
-            // It will most likely need the same again. A failure is kept, and seen below.
+            // The retry most likely needs the same keys. A read failure is stored in the transaction, and
+            // handled below.
             let _ = transaction.read_all(&cx, written.iter().map(KeyBuf::key)).await;
         }
         let mut replies = Vec::new();
@@ -433,7 +443,7 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
         }
         if let Some(error) = transaction.aborted_by().or(transaction.failure.get().map(CommandError::Cluster))
         {
-            // The members need this memory to run alone.
+            // Free this memory first, because the members need it to run individually.
             drop((transaction, replies));
             release_locks(&cx, locked_by).await;
             return run_individually(members, error.into()).await;
@@ -454,7 +464,7 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
                     rpc::refresh_users_on_all_nodes(&cx).await;
                 }
                 for PendingMessage { kind, channel, message } in transaction.messages.take() {
-                    // It is told at most once.
+                    // Messages are delivered at most once, so a failure is not retried.
                     let _ = channels::publish(cx.worker(), cx.shared(), (kind, &channel), &message).await;
                 }
                 return replies;
@@ -485,7 +495,8 @@ async fn run_as_group(members: &mut Vec<GroupMember>, join: impl Fn(&mut Vec<Gro
     vec![TOO_MANY_CONFLICTS.into(); members.len()]
 }
 
-/// Nothing was done, because of `failure`. That may concern only one of the `members`: each tries alone.
+/// Runs each of `members` alone, after the group has failed without effect. The cause may concern only one
+/// member. If the group has only one member, it receives `error_reply`.
 async fn run_individually(members: &[GroupMember], failure: Reply) -> Vec<Reply> {
     if members.len() == 1 {
         return vec![failure];
@@ -497,7 +508,8 @@ async fn run_individually(members: &[GroupMember], failure: Reply) -> Vec<Reply>
             ..GroupMember::new(&member.cx, &member.request)
         }];
         let reply = Box::pin(run_as_group(&mut group, |_| ())).await;
-        // The reply is held until all members have run. It is final, so exhausting the budget only fails later members.
+        // The reply is held until all members have run. It is final, so exhausting the budget only fails
+        // later members.
         let footprint = Footprint::default();
         let _ = footprint.add_value(&member.cx, reply.iter().map(Reply::memory_bytes).sum());
         replies.push((reply, footprint));
@@ -524,7 +536,7 @@ async fn commit(
         .await
 }
 
-/// Unlocks what an earlier try has locked.
+/// Releases the locks that an earlier attempt has left reserved under `retry_id`.
 async fn release_locks(cx: &CommandContext, locked_by: Option<RequestId>) {
     if locked_by.is_some() {
         commit(cx, WriteSet::default(), true, locked_by).await;

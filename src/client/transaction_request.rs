@@ -1,5 +1,5 @@
-//! Commands that are to be done as one, and where they run: on the node that leads the changes of their first key. So those that change the
-//! same keys queue up in one place.
+//! Transaction requests and their routing. A transaction runs on the primary of its first key, so that
+//! transactions that write the same keys queue up on one node.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -38,38 +38,39 @@ const OUTCOME_UNKNOWN: CommandError = CommandError::Cluster(Failure::Timeout { n
 /// The interval at which the sender of a long-running transaction is notified that it is still in progress.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The memory that an argument takes besides its bytes, in all copies that a job makes of it.
+/// The memory overhead of an argument, summed over all copies that a transaction makes of it.
 const ARGUMENT_BYTES: usize = 64;
 
-/// The clocks of nodes differ by less.
+/// The assumed upper bound on the clock skew between nodes.
 const CLOCK_SKEW_MAX_MS: u64 = 2_000;
 
-/// Commands to be done as one.
+/// Commands that must run atomically.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TransactionRequest {
-    /// Random. It identifies the job on whichever node it runs.
+    /// A random ID that identifies the transaction on whichever node it runs.
     pub id: u64,
     pub db: u8,
     pub levels: Levels,
     /// The protocol of the reply.
     pub resp: Resp,
-    /// Whether it is an EXEC, which answers an array.
+    /// Whether it is an EXEC, whose reply is an array.
     pub is_exec: bool,
-    /// Whether others have held it up: it is done together with all of which that is so.
+    /// Whether it has conflicted with other transactions. All such requests are committed as one group.
     pub is_contended: bool,
     /// The user that runs it; `None` if it needs no authorization.
     pub user: Option<UserId>,
-    /// Keys that must be what they were.
+    /// The keys that must not have changed since WATCH.
     pub watched: Vec<WatchedKey>,
     pub commands: Vec<Arguments>,
-    /// Kept while clients of the node that was asked keep copies: they hear of it before the reply, wherever it has run.
+    /// Collects the changed keys if clients of the receiving node use client-side caching. They get their
+    /// invalidations before the reply is sent, wherever the transaction has run.
     pub changed: Option<ChangedKeys>,
 }
 
-/// The keys that a job has changed, each with its database.
+/// The keys that a transaction has changed, each with its database.
 pub type ChangedKeys = Rc<RefCell<BTreeSet<(u8, Vec<u8>)>>>;
 
-/// What a connection keeps for its next EXEC.
+/// The state that a connection collects for its next EXEC.
 #[derive(Default)]
 pub struct MultiQueue {
     /// Commands since MULTI.
@@ -78,21 +79,23 @@ pub struct MultiQueue {
     pub watched: Vec<WatchedKey>,
 }
 
-/// A key as it was when it was watched.
+/// The state of a key at the time of WATCH.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchedKey {
     pub db: u8,
     pub key: Vec<u8>,
     digest: u64,
-    /// A newer row is a change, though it may leave the digest as it was: an element has come and gone.
+    /// Any newer row counts as a change, even if the digest is the same, as when an element was added and
+    /// removed again.
     newest: Hlc,
     existed: bool,
 }
 
 impl WatchedKey {
-    /// `key` was `record` at `now`.
+    /// Records that `key` had the state `record` at `now`.
     pub fn new(db: u8, key: &[u8], record: &Record, now: UnixMillis) -> WatchedKey {
-        // Replicas with one digest may know different deletions. An old one that is not known here must not fail every EXEC.
+        // Replicas with the same digest may hold different tombstones. An old tombstone that is missing from
+        // this record must not make every EXEC fail, so only recent rows count as changes.
         let newest =
             record.newest_version().hlc.max(Hlc::from_millis(now.0.saturating_sub(CLOCK_SKEW_MAX_MS)));
         WatchedKey { db, key: key.to_vec(), digest: record.digest(), newest, existed: record.is_live(now) }
@@ -103,7 +106,7 @@ impl WatchedKey {
         if record.is_live(now) != self.existed {
             return false;
         }
-        // A flush, or the end of an earlier deletion's record, does nothing to a key that is not there.
+        // A key that did not exist is not changed by a flush, or by the purge of its tombstone.
         let is_still_absent =
             !self.existed && (record.is_absent() || record.newest_version() == flush_version);
         is_still_absent
@@ -119,7 +122,8 @@ pub fn keys_of(arguments: &Arguments) -> Vec<&[u8]> {
     keys.map(|(index, _)| arguments.get(index)).collect()
 }
 
-/// Whether `command`, as `args` have it, changes several keys and is to do so as one. What may have to wait does that by itself.
+/// Whether `command` with `args` writes several keys, and so must be wrapped in a transaction. Blocking
+/// commands are excluded, because they start their own transactions.
 pub fn is_multi_key_write(command: &Command, args: Args<'_>) -> bool {
     command.flags.contains("write")
         && !command.flags.contains("blocking")
@@ -127,7 +131,7 @@ pub fn is_multi_key_write(command: &Command, args: Args<'_>) -> bool {
 }
 
 impl TransactionRequest {
-    /// A single command of the client of `cx`.
+    /// Creates a request for a single command from the client of `cx`.
     pub fn of(cx: &CommandContext, resp: Resp, command: Arguments) -> TransactionRequest {
         let (db, levels) = (cx.db(), cx.levels());
         let (user, is_exec, is_contended) = (cx.user(), false, false);
@@ -178,7 +182,7 @@ impl TransactionRequest {
             })
     }
 
-    /// Does it where it belongs: on the node that leads its first key.
+    /// Runs the request on the primary of its first key, and returns its reply.
     pub async fn submit(self: &Rc<Self>, cx: &CommandContext) -> Reply {
         let primary = self
             .first_key()
@@ -197,7 +201,8 @@ impl TransactionRequest {
         reply
     }
 
-    /// Does it together with all others that are contended, where these meet: of the nodes that lead any of its `keys` on the first.
+    /// Runs the request in the group of contended requests. To make conflicting requests likely to reach the
+    /// same node, it goes to the primary with the lowest node ID among those of `keys`.
     pub async fn run_contended(&self, cx: &CommandContext, keys: &[KeyBuf]) -> Reply {
         let target = cx.worker().inspect(|core| {
             let primaries = keys.iter().map(|key| core.primary_of(key.key(), self.levels.quorums));
@@ -207,7 +212,7 @@ impl TransactionRequest {
         contended.run_on_node(cx, target.unwrap_or(cx.node().id)).await
     }
 
-    /// Does it on `node`, if it can be done elsewhere.
+    /// Runs the request on `node`, or locally if it cannot be forwarded.
     async fn run_on_node(self: &Rc<Self>, cx: &CommandContext, node: NodeId) -> Reply {
         if node == cx.node().id || !self.is_forwardable(cx) {
             return transaction::run(cx, self).await;
@@ -228,7 +233,7 @@ impl TransactionRequest {
         }
     }
 
-    /// Does it on another worker of this node, if it can be done elsewhere.
+    /// Runs the request on another worker of this node. Returns `None` if it cannot be forwarded.
     pub async fn run_on_worker(&self, cx: &CommandContext, worker: usize) -> Option<Reply> {
         if !self.is_forwardable(cx) {
             return None;
@@ -240,7 +245,7 @@ impl TransactionRequest {
         Some(reply.await.map_or_else(|_| outcome_unknown(cx), |reply| self.decode_reply(cx, reply)))
     }
 
-    /// Runs its commands as a part of a transaction.
+    /// Checks the watched keys and runs the commands once, in the transaction of `cx`.
     pub async fn run_once(&self, cx: &CommandContext) -> Reply {
         for watched in &self.watched {
             let current = cx.peek(watched.db, &watched.key).await;
@@ -271,7 +276,8 @@ impl TransactionRequest {
         if self.is_exec { Reply::Array(replies) } else { replies.pop().unwrap_or(Reply::Null) }
     }
 
-    /// As requests: one that says for whom it is, and the commands.
+    /// Encodes the request as RESP arrays: a header with the settings and watched keys, followed by the
+    /// commands.
     fn encode(&self) -> Vec<u8> {
         let mut header = vec![
             self.db.to_string().into_bytes(),
@@ -295,7 +301,8 @@ impl TransactionRequest {
         out
     }
 
-    /// What [`encode`](TransactionRequest::encode) has made of it; `None` if these bytes are nothing of the kind.
+    /// Decodes the output of [`encode`](TransactionRequest::encode). Returns `None` if the bytes are
+    /// malformed.
     fn decode(bytes: &[u8]) -> Option<TransactionRequest> {
         let (mut parser, mut rest, mut requests) = (Parser::new(), bytes, Vec::new());
         while !rest.is_empty() {
@@ -338,8 +345,8 @@ impl TransactionRequest {
         })
     }
 
-    /// Encodes the receipts of its writes, then the changed keys if the sender tracks them, then `reply`. The keys form a request: an empty
-    /// argument, and each key after its database number.
+    /// Encodes the receipts of its writes, then the changed keys if the sender tracks them, then `reply`. The
+    /// keys form a RESP array: an empty string, and then each key prefixed with its database number.
     fn encode_reply(&self, cx: &CommandContext, reply: &Reply, out: &mut Vec<u8>) {
         cx.take_receipts().encode(out);
         if let Some(changed) = &self.changed {
@@ -350,7 +357,8 @@ impl TransactionRequest {
         reply.write(&mut Writer::new(out, self.resp));
     }
 
-    /// Takes in what [`encode_reply`](TransactionRequest::encode_reply) has made.
+    /// Decodes the output of [`encode_reply`](TransactionRequest::encode_reply), and records its receipts and
+    /// changed keys.
     fn decode_reply(&self, cx: &CommandContext, mut bytes: Vec<u8>) -> Reply {
         let Ok((acknowledgements, rest)) = Acknowledgements::decode(&bytes) else {
             return outcome_unknown(cx);
@@ -368,13 +376,14 @@ impl TransactionRequest {
     }
 }
 
-/// The reply to a job whose node has not replied. The job may have written, so `WAIT` can no longer count any replica.
+/// The reply if the node that ran the transaction has not responded. The transaction may have written, so
+/// `WAIT` can no longer count any replica.
 fn outcome_unknown(cx: &CommandContext) -> Reply {
     cx.add_receipts([Receipt::UNKNOWN]);
     OUTCOME_UNKNOWN.into()
 }
 
-/// The reply to a command whose user may have been allowed it when it was queued.
+/// The error for a queued command that its user is no longer allowed to run at EXEC.
 fn no_longer_allowed(denied: Denied) -> Reply {
     let reason = match denied {
         Denied::Command => "no permission to execute the command or subcommand",
@@ -386,7 +395,7 @@ fn no_longer_allowed(denied: Denied) -> Reply {
     Reply::Error(format!("{text} {reason}").into())
 }
 
-/// The request that `bytes` begin with, and what follows it.
+/// Parses the request at the start of `bytes`, and returns it with the remaining bytes.
 fn split_request<'a>(parser: &mut Parser, bytes: &'a [u8]) -> Option<(Arguments, &'a [u8])> {
     let limits = Limits { bulk_bytes_max: usize::MAX, ..Limits::DEFAULT };
     let Parsed::Request { consumed } = parser.parse(bytes, &limits).ok()? else { return None };
@@ -399,10 +408,10 @@ pub(super) fn put_request<'a>(out: &mut Vec<u8>, args: impl ExactSizeIterator<It
     args.for_each(|arg| writer.bulk(arg));
 }
 
-/// A reply that another node has written.
+/// Wraps a reply that another node has already encoded.
 fn parse_raw_reply(bytes: Vec<u8>) -> Reply {
     match bytes.strip_prefix(b"-") {
-        // So that it counts as one.
+        // Errors are decoded, so that the metrics count them as errors.
         Some(error) => Reply::Error(String::from_utf8_lossy(error.trim_ascii_end()).into_owned().into()),
         None if matches!(&bytes[..], b"_\r\n" | b"$-1\r\n") => Reply::Null,
         None if bytes == b"*-1\r\n" => Reply::NullArray,
@@ -436,7 +445,7 @@ pub async fn run_command(cx: &CommandContext, command: &'static Command, argumen
 }
 
 impl Connections {
-    /// Runs commands for a client of `requester`.
+    /// Runs the transaction or RPC that is encoded in `bytes`, and sends the reply to `origin`.
     pub(super) fn run_forwarded_request(
         self: Rc<Self>,
         worker: &Rc<Worker>,
@@ -466,14 +475,14 @@ impl Connections {
                 RequestOrigin::Peer { link, request } => {
                     worker.step(|tick| tick.shell.respond(link, &Message::RpcReply { request, bytes: &out }));
                 }
-                // Its client may be gone.
+                // The client may have disconnected.
                 RequestOrigin::Worker(sender) => drop(sender.send(out)),
             }
         });
     }
 }
 
-/// Runs a job from another node, which may know the job's user before this node does.
+/// Runs a transaction from another node. That node may know the transaction's ACL user before this one does.
 async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Reply {
     let users = &cx.shared().users;
     if txn.user.is_some_and(|user| !users.contains(user)) && !Box::pin(refresh(cx.worker(), users)).await {
@@ -482,7 +491,7 @@ async fn run_forwarded(cx: &CommandContext, txn: &Rc<TransactionRequest>) -> Rep
     transaction::run(cx, txn).await
 }
 
-/// Waits for `txn`, and says now and then that it goes on.
+/// Waits for `txn`, and periodically notifies the sender that it is still in progress.
 async fn with_keepalives(
     worker: &Rc<Worker>,
     (link, request): (LinkId, RequestId),

@@ -1,4 +1,5 @@
-//! The authorization check that every entry point uses: RESP, HTTP, transactions, scripts and blocked commands.
+//! The authorization check that every entry point uses: RESP, HTTP, transactions, scripts and blocked
+//! commands.
 
 use gyre_protocol::Args;
 
@@ -45,7 +46,8 @@ impl Denial {
 /// Checks whether `user` may run `command` with `args`.
 ///
 /// # Errors
-/// It may not. The denial is recorded in `log`, with the description that `client` returns.
+/// Returns a [`Denial`] if the user lacks a permission. The denial is recorded in `log`, with the description
+/// that `client` returns.
 pub fn authorize(
     node: &Node,
     log: &AclLog,

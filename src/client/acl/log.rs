@@ -1,4 +1,4 @@
-//! `ACL LOG`: what this node has refused of late.
+//! `ACL LOG`: the requests and logins that this node has recently rejected.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,12 +12,12 @@ use crate::client::table::Command;
 
 /// Equal violations share one entry if they occur within this many milliseconds.
 const GROUPING_WINDOW_MS: u64 = 60_000;
-/// And if no more than so many others came between them.
+/// Only this many of the newest entries are searched for an equal violation.
 const GROUPING_ENTRIES_MAX: usize = 10;
 /// Longer keys, channels and user names are truncated in an entry.
 const NAME_BYTES_MAX: usize = 1_024;
 
-/// What was refused, and to whom.
+/// A rejected request or login, and the user that attempted it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclViolation {
     /// `command`, `key`, `channel` or `auth`.
@@ -26,12 +26,13 @@ pub struct AclViolation {
     /// The command, key or channel.
     pub object: Vec<u8>,
     pub user: Vec<u8>,
-    /// The last client, as `CLIENT LIST` shows it; empty if it is one of another node.
+    /// The client that caused the latest occurrence, as `CLIENT LIST` shows it; empty if it is connected to
+    /// another node.
     pub client: Vec<u8>,
 }
 
 impl AclViolation {
-    /// `user` was `denied` the request `args`, one of `command`.
+    /// The violation for a request `args` of `command` that `user` may not run.
     pub fn denied(
         origin: CommandOrigin,
         user: &User,
@@ -46,7 +47,8 @@ impl AclViolation {
         AclViolation { reason, origin, object: truncated(object), user: truncated(&user.name), client }
     }
 
-    /// `command` carried the wrong password for `user`, or the user is unknown or disabled.
+    /// The violation for a `command` that gave the wrong password for `user`, or named an unknown or disabled
+    /// user.
     pub fn failed_login(origin: CommandOrigin, command: &[u8], user: &[u8], client: Vec<u8>) -> AclViolation {
         AclViolation { reason: "auth", origin, object: truncated(command), user: truncated(user), client }
     }
@@ -66,7 +68,7 @@ pub struct AclLogEntry {
     pub last: UnixMillis,
 }
 
-/// See the module's documentation.
+/// A bounded log of this node's ACL violations, the newest first.
 #[derive(Default)]
 pub struct AclLog {
     next_id: AtomicU64,

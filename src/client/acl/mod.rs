@@ -1,8 +1,8 @@
 //! Access control lists: users and their permissions, this node's copy of them, and the log of denied
 //! requests.
 //!
-//! [`User`] and [`Selector`](selector::Selector) are rules and nothing else. [`Users`] has them from a key that no client can choose, so that all
-//! nodes go by the same.
+//! [`User`] and [`Selector`](selector::Selector) only hold and evaluate rules. [`Users`] loads them from a
+//! replicated key that no client can access, so all nodes apply the same rules.
 
 mod authorize;
 pub mod log;
@@ -18,7 +18,7 @@ pub use selector::Denied;
 pub use user::{DEFAULT, User, UserId};
 pub use users::Users;
 
-/// Why a rule of `ACL SETUSER` is refused.
+/// Why a rule of `ACL SETUSER` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RuleError {
     Unknown,
@@ -31,7 +31,7 @@ pub enum RuleError {
 }
 
 impl RuleError {
-    /// In the words of Redis.
+    /// The error message that Redis uses.
     pub fn text(self) -> &'static str {
         match self {
             RuleError::Unknown => "Unknown command or category name in ACL",

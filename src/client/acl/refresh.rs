@@ -1,11 +1,11 @@
 //! Keeps a node's copy of the [users](super::users) up to date.
 //!
-//! Each node reads the users at STRICT QUORUM once a second, and at once when a peer reports a change. It persists its
-//! copy, and uses it after a restart until the replicas are reachable.
+//! Each node reads the users at STRICT QUORUM once a second, and at once when a peer reports a change. It
+//! persists its copy, and uses it after a restart until the replicas are reachable.
 //!
-//! An empty read means "everything is permitted", but it is also what replicas return after losing their disks. So a
-//! read never replaces the copy: the two are merged like any two versions of a record, and rows that the replicas
-//! lack are written back. A node without a copy first asks the other members for theirs.
+//! An empty read means "everything is permitted", but it is also what replicas return after losing their
+//! disks. So a read never replaces the copy: the two are merged like any two versions of a record, and rows
+//! that the replicas lack are written back. A node without a copy first asks the other members for theirs.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::worker::tick::blocking;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval until the first refresh has succeeded.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// A fallback replica may know no user, so only the key's own replicas are read.
+/// A fallback may not have the users, so only the key's own replicas are read.
 const LEVEL: Level = Level::strict(Consistency::Quorum);
 
 /// Installs the copy that `node` persisted before it stopped, if there is one.
@@ -60,7 +60,7 @@ pub async fn run(worker: Rc<Worker>, shared: Arc<SharedState>) {
     }
 }
 
-/// Reads the users, and returns once all connections of this node apply the result. Returns `false`, and changes
+/// Reads the users, and returns once they apply to all connections of this node. Returns `false`, and changes
 /// nothing, if too few nodes replied.
 pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     let node = worker.node();
@@ -99,8 +99,8 @@ pub async fn refresh(worker: &Rc<Worker>, users: &Users) -> bool {
     true
 }
 
-/// The union of an `earlier` copy and the record that was `read`. Tombstones older than `purged_before` are dropped
-/// if the replicas no longer have them, so that deleted users do not accumulate.
+/// The union of an `earlier` copy and the record that was `read`. Tombstones older than `purged_before` are
+/// dropped if the replicas no longer have them, so that deleted users do not accumulate.
 fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
     let (merged, key) = (earlier.merge(read), KeyRef::new(USERS_DB, USERS));
     let is_complete = entries(&merged).eq(entries(read))
@@ -108,7 +108,7 @@ fn merge(earlier: &Record, read: &Record, purged_before: Hlc) -> Record {
     if is_complete { read.clone() } else { merged }
 }
 
-/// What another member replies when it is asked for its copy of the users.
+/// Another member's reply to a request for its copy of the users.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerCopy {
     Known(Record),
@@ -118,10 +118,11 @@ pub enum PeerCopy {
     NoReply,
 }
 
-/// The union of the `copies` of all other members, for a node that has none and has `read` the replicas.
+/// The union of the `copies` of all other members, for a node that has no copy. `read` is the record that it
+/// read from the replicas.
 ///
-/// Returns `None` if no user was found anywhere but a member did not reply: a new cluster cannot be told from one
-/// whose replicas lost the users then.
+/// Returns `None` if no user was found anywhere but a member did not reply. In that case, a new cluster is
+/// indistinguishable from one whose replicas have lost the users.
 fn combine_copies(copies: &[PeerCopy], read: &Record) -> Option<Record> {
     let known = copies.iter().filter_map(|copy| match copy {
         PeerCopy::Known(record) => Some(record.clone()),

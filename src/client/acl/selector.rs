@@ -1,4 +1,4 @@
-//! What a user may do, as the rules of Redis 7.2 say it: which commands, on which keys and channels.
+//! ACL selectors, with the rules of Redis 7.2: which commands a user may run, and on which keys and channels.
 
 use gyre_collections::glob;
 use gyre_protocol::Args;
@@ -7,7 +7,8 @@ use super::RuleError;
 use crate::client::commands::args::is;
 use crate::client::table::{self, Command};
 
-/// Commands of Redis that Gyre does not have. Rules may name them: they come along from elsewhere.
+/// Redis commands that Gyre does not have. Rules may still name them, so that rules written for Redis can be
+/// reused.
 pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
     "bgrewriteaof",
     "bgsave",
@@ -44,16 +45,19 @@ pub(super) const UNSUPPORTED_COMMANDS: &[&str] = &[
     "sync",
 ];
 
-/// What is permitted together. A command passes if one selector of its user permits all of it.
+/// A set of permissions. A request is allowed if a single selector of its user permits its command and all of
+/// its keys and channels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    /// Whether each command is permitted, by its [number](Command::index).
+    /// Whether each command is permitted, by its [index](Command::index).
     commands: Vec<bool>,
-    /// Whether everything is permitted that no rule takes away.
+    /// Whether commands are permitted unless a rule denies them, as after `+@all`.
     allows_by_default: bool,
-    /// The rules on commands since `+@all` or `-@all`, in lower case, but for those that later ones have replaced.
+    /// The command rules since the last `+@all` or `-@all`, in lowercase, except for those that later rules
+    /// have replaced.
     rules: Vec<String>,
-    /// First arguments with which a command is permitted that is not otherwise.
+    /// Commands that are permitted only with a specific first argument, as in `+select|0`: the command's
+    /// index and that argument.
     first_arguments: Vec<(usize, String)>,
     has_all_keys: bool,
     keys: Vec<KeyPattern>,
@@ -79,7 +83,7 @@ pub enum Denied {
 }
 
 impl Selector {
-    /// Permits nothing.
+    /// A selector that permits nothing.
     pub fn deny_all() -> Selector {
         Selector {
             commands: vec![false; table::all().len()],
@@ -93,19 +97,19 @@ impl Selector {
         }
     }
 
-    /// Permits everything.
+    /// A selector that permits everything.
     pub fn allow_all() -> Selector {
         let commands = vec![true; table::all().len()];
         let (allows_by_default, has_all_keys, has_all_channels) = (true, true, true);
         Selector { commands, allows_by_default, has_all_keys, has_all_channels, ..Selector::deny_all() }
     }
 
-    /// Whether it permits everything, so that nothing need be checked.
+    /// Whether the selector permits everything, so that no checks are needed.
     pub fn allows_everything(&self) -> bool {
         self.allows_by_default && self.rules.is_empty() && self.has_all_keys && self.has_all_channels
     }
 
-    /// Applies one rule. After an error nothing has changed.
+    /// Applies one rule. If that fails, the selector is unchanged.
     pub fn apply(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match rule {
             _ if is(rule, "allkeys") || rule == b"~*" => (self.has_all_keys, self.keys) = (true, Vec::new()),
@@ -133,7 +137,8 @@ impl Selector {
         Ok(())
     }
 
-    /// The same for a rule that was accepted once, by whichever version: a name that is unknown here is kept.
+    /// Applies a stored rule, which another version of Gyre may have accepted. Unlike [`Selector::apply`],
+    /// keeps a rule that names an unknown command or category.
     pub fn restore(&mut self, rule: &[u8]) -> Result<(), RuleError> {
         match (self.apply(rule), rule) {
             (Err(RuleError::Unknown), [sign, name @ ..]) => {
@@ -186,7 +191,7 @@ impl Selector {
         }
     }
 
-    /// Puts a rule behind the others. It replaces those about the same, or a part of it.
+    /// Appends a command rule, and removes earlier rules for the same name or its subcommands.
     fn record_rule(&mut self, name: &str, is_permitted: bool) {
         let is_replaced = |rule: &str| {
             let rest = rule.get(1..).and_then(|rule| rule.strip_prefix(name));
@@ -226,32 +231,32 @@ impl Selector {
         Ok(())
     }
 
-    /// Its rules on commands.
+    /// The selector's command rules.
     pub fn describe_commands(&self) -> Vec<u8> {
         let first = if self.allows_by_default { "+@all" } else { "-@all" };
         let rules = self.rules.iter().map(String::as_str);
         [first].into_iter().chain(rules).collect::<Vec<_>>().join(" ").into_bytes()
     }
 
-    /// Its rules on keys.
+    /// The selector's key rules.
     pub fn describe_keys(&self) -> Vec<u8> {
         if self.has_all_keys { b"~*".to_vec() } else { join(self.keys.iter().map(KeyPattern::describe)) }
     }
 
-    /// Its rules on channels.
+    /// The selector's channel rules.
     pub fn describe_channels(&self) -> Vec<u8> {
         let described = |pattern: &Vec<u8>| [b"&", pattern.as_slice()].concat();
         if self.has_all_channels { b"&*".to_vec() } else { join(self.channels.iter().map(described)) }
     }
 
-    /// All rules that make it out of [`Selector::deny_all`].
+    /// The rules that produce this selector when they are applied to [`Selector::deny_all`].
     pub fn describe(&self) -> Vec<u8> {
         let reset = if self.has_all_channels { Vec::new() } else { b"resetchannels".to_vec() };
         let parts = [self.describe_keys(), reset, self.describe_channels(), self.describe_commands()];
         join(parts.into_iter().filter(|part| !part.is_empty()))
     }
 
-    /// Whether it permits the request `args`, which is one of `command`.
+    /// Checks whether the selector permits running `command` with `args`.
     pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
         if !self.permits(command, args) {
             return Err(Denied::Command);
@@ -289,18 +294,19 @@ impl Selector {
         self.keys.iter().any(|key_pattern| permits(key_pattern) && glob::matches(&key_pattern.pattern, key))
     }
 
-    /// Whether its key patterns permit reading `key`.
+    /// Whether the selector's key patterns permit reading `key`.
     pub fn reads_key(&self, key: &[u8]) -> bool {
         self.has_all_keys || self.has_key(key, true, false)
     }
 
-    /// Whether it lets its user read every key.
+    /// Whether the selector's key patterns permit reading every key.
     pub fn reads_all_keys(&self) -> bool {
         self.has_all_keys
             || self.keys.iter().any(|key_pattern| key_pattern.reads && key_pattern.pattern == b"*")
     }
 
-    /// Whether its user may listen to a channel, or to all of a pattern, which then must be one of its own.
+    /// Whether the selector permits access to `channel`. With `is_pattern`, `channel` is a subscription
+    /// pattern, which must equal one of the selector's own patterns.
     pub fn has_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let is_permitted = |allowed: &Vec<u8>| {
             if is_pattern { allowed == channel } else { glob::matches(allowed, channel) }
@@ -310,7 +316,7 @@ impl Selector {
 }
 
 impl KeyPattern {
-    /// What follows the `%`: `R~…`, `W~…` or `RW~…`.
+    /// Parses the part of a rule after the `%`: `R~…`, `W~…` or `RW~…`.
     fn parse(rule: &[u8]) -> Result<KeyPattern, RuleError> {
         let tilde = rule.iter().position(|byte| *byte == b'~').ok_or(RuleError::Syntax)?;
         let (kinds, pattern) = rule.split_at(tilde);
@@ -343,12 +349,12 @@ fn channels_of(command: &Command, arguments: usize) -> (std::ops::Range<usize>, 
     }
 }
 
-/// Whether a name or pattern has what separates rules, or a NUL.
+/// Whether a name or pattern contains a NUL or whitespace, which separates rules.
 pub fn has_spaces(text: &[u8]) -> bool {
     text.iter().any(|byte| *byte == 0 || byte.is_ascii_whitespace() || *byte == 0x0b)
 }
 
-/// Separated by spaces.
+/// Joins `parts` with spaces.
 pub fn join(parts: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     parts.into_iter().collect::<Vec<_>>().join(&b' ')
 }

@@ -1,11 +1,12 @@
-//! Rules as Redis has them. What is expected here a redis-server has answered, but for commands, which 7.2 keeps as they were written.
+//! Tests of ACL rules. The expected values come from a real redis-server, except for the descriptions of
+//! command rules, which follow Redis 7.2 in keeping the rules as they were written.
 
 use gyre_protocol::OwnedArgs;
 
 use super::*;
 use crate::client::table;
 
-/// A new user after `rules`, which are separated by spaces.
+/// A new user with the space-separated `rules` applied.
 fn user(rules: &str) -> User {
     changed(&User::new(b"u"), rules).unwrap()
 }
@@ -162,7 +163,7 @@ fn key_permissions_follow_the_access_that_a_command_needs() {
         "xread STREAMS read1 read2 0 0",
         "spublish any m",
     ] {
-        // Channels are another matter.
+        // A shard channel is not checked as a key, but this user has no channel permissions.
         let permitted = if request.starts_with("spublish") { Err(Denied::Channel(1)) } else { Ok(()) };
         assert_eq!(check(&subject, request), permitted, "{request}");
     }
@@ -230,7 +231,7 @@ fn a_user_round_trips_through_encoding() {
         let subject = user(rules);
         assert_eq!(User::decode(b"u", &subject.encode()), subject, "{rules}");
     }
-    // By a later version, or damaged.
+    // Rules that a later version has written, or that are corrupt.
     let other = User::decode(
         b"u",
         b"\0\0\0\0\0\0\0\0on nopass ~* +@all -newcommand -@new +config|new foo -get\n~* -@all +new +get\n",

@@ -1,4 +1,4 @@
-//! One user: how he gets in, and what he may do.
+//! An ACL user: its credentials and its permissions.
 
 use std::sync::{Arc, LazyLock};
 
@@ -11,37 +11,38 @@ use super::selector::{Denied, Selector, join};
 use crate::client::commands::args::{is, printable};
 use crate::client::table::Command;
 
-/// The user of clients that have not given a user name.
+/// The name of the user for clients that do not give a user name.
 pub const DEFAULT: &[u8] = b"default";
 
-/// Identifies a user from its creation to its deletion. A user that is created again under the same name has another
-/// id, so connections and commands of the deleted user do not inherit its permissions.
+/// Identifies a user from its creation to its deletion. A user that is created again under the same name has
+/// another ID, so connections and commands of the deleted user do not inherit its permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct UserId(pub u64);
 
 impl UserId {
-    /// The id of `default`, which is never deleted.
+    /// The ID of `default`, which is never deleted.
     const DEFAULT: UserId = UserId(1);
-    /// The id of a user that has not been stored.
+    /// The ID of a user that has not been stored.
     const NONE: UserId = UserId(0);
 }
 
-/// See the module's documentation.
+/// An ACL user, with its passwords and selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub id: UserId,
     pub name: Vec<u8>,
     /// Whether the user is enabled, so that clients can authenticate as it.
     pub is_enabled: bool,
-    /// Whether any password does.
+    /// Whether any password is accepted (`nopass`).
     has_no_password: bool,
-    /// What was said about values of RESTORE: nothing here depends on it.
+    /// `sanitize-payload` or `skip-sanitize-payload`. In Redis this controls how RESTORE validates values.
+    /// Gyre only stores and reports it.
     sanitize_flag: &'static str,
     /// SHA-256 of each password, in hexadecimal digits.
     passwords: Vec<String>,
-    /// What his own rules permit.
+    /// The root selector, which holds the rules that are not in parentheses.
     root: Selector,
-    /// Those in parentheses.
+    /// The additional selectors, one for each group of rules in parentheses.
     selectors: Vec<Selector>,
 }
 
@@ -59,7 +60,7 @@ impl User {
         User { id: self.id, ..User::new(&self.name) }
     }
 
-    /// A user without an id, disabled and without passwords and permissions.
+    /// A user without an ID, disabled and without passwords and permissions.
     pub fn new(name: &[u8]) -> User {
         User {
             id: UserId::NONE,
@@ -88,7 +89,8 @@ impl User {
         Arc::clone(&USER)
     }
 
-    /// Applies the rules of `ACL SETUSER`. The error is its reply; then some may have been applied, so call it on a copy.
+    /// Applies the rules of `ACL SETUSER`, or returns the text of the error reply. After an error some rules
+    /// may have been applied, so call this on a copy.
     pub fn apply_all<'r>(&mut self, rules: impl IntoIterator<Item = &'r [u8]>) -> Result<(), String> {
         for rule in merge_selector_rules(rules)? {
             self.apply(&rule).map_err(|error| {
@@ -126,7 +128,7 @@ impl User {
         Ok(())
     }
 
-    /// Lets him in with the password of this hash.
+    /// Adds the password with the given `hash`, and clears `nopass`.
     fn add_password(&mut self, hash: String) {
         self.has_no_password = false;
         if !self.passwords.contains(&hash) {
@@ -154,17 +156,17 @@ impl User {
         self.is_enabled && (self.has_no_password || self.passwords.iter().any(is_known))
     }
 
-    /// Whether any password does.
+    /// Whether any password is accepted (`nopass`).
     pub fn needs_no_password(&self) -> bool {
         self.has_no_password
     }
 
-    /// Whether he gets in without a word.
+    /// Whether a client can log in as this user without credentials.
     pub fn allows_anonymous_login(&self) -> bool {
         self.is_enabled && self.has_no_password
     }
 
-    /// Whether he may do everything.
+    /// Whether the user has all permissions.
     pub fn is_unrestricted(&self) -> bool {
         self.all_selectors().any(Selector::allows_everything)
     }
@@ -173,7 +175,7 @@ impl User {
         [&self.root].into_iter().chain(&self.selectors)
     }
 
-    /// Whether he may send the request `args`, which is one of `command`.
+    /// Checks whether the user may run `command` with `args`.
     pub fn check(&self, command: &Command, args: Args<'_>) -> Result<(), Denied> {
         let mut denied = Denied::Command;
         for selector in self.all_selectors() {
@@ -185,7 +187,8 @@ impl User {
         Err(denied)
     }
 
-    /// Why he is refused a request of `command`, in the words of Redis. Keys are not named: a script may have made them up of what he may not see.
+    /// Redis's error message for a denied request of `command`. It does not name the key, because a script
+    /// may have derived the name from data that the user may not read.
     pub fn explain(&self, command: &Command, denied: Denied) -> String {
         match denied {
             Denied::Command => {
@@ -200,7 +203,7 @@ impl User {
         }
     }
 
-    /// Whether he may send it and read every key there is.
+    /// Whether a single selector permits both this request and reading all keys.
     pub fn may_read_all(&self, command: &Command, args: Args<'_>) -> bool {
         self.all_selectors()
             .any(|selector| selector.reads_all_keys() && selector.check(command, args).is_ok())
@@ -211,12 +214,12 @@ impl User {
         self.all_selectors().any(|selector| selector.reads_key(key))
     }
 
-    /// Whether he may listen to this channel, or to all of this pattern.
+    /// Whether the user may subscribe to `channel`, which is a pattern if `is_pattern` is set.
     pub fn may_subscribe(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.all_selectors().any(|selector| selector.has_channel(channel, is_pattern))
     }
 
-    /// His flags, in the words of `ACL GETUSER`.
+    /// The user's flags, as `ACL GETUSER` shows them.
     pub fn flags(&self) -> impl Iterator<Item = &'static str> {
         let no_password = self.has_no_password.then_some("nopass");
         [if self.is_enabled { "on" } else { "off" }]
@@ -229,7 +232,7 @@ impl User {
         &self.passwords
     }
 
-    /// What his own rules permit, and what those in parentheses do.
+    /// The root selector and the additional selectors.
     pub fn selectors(&self) -> (&Selector, &[Selector]) {
         (&self.root, &self.selectors)
     }
@@ -240,14 +243,15 @@ impl User {
         join(flags.chain(passwords).chain([self.root.describe()]))
     }
 
-    /// All rules that make him out of a new user, as `ACL LIST` shows them.
+    /// The rules that produce this user when they are applied to a new one, as `ACL LIST` shows them.
     pub fn describe(&self) -> Vec<u8> {
         let selectors =
             self.selectors.iter().map(|selector| [b"(", selector.describe().as_slice(), b")"].concat());
         join([self.describe_root()].into_iter().chain(selectors))
     }
 
-    /// The stored form: the id in 8 bytes, big-endian, then a line of the user's own rules and one for each selector.
+    /// The stored form: the ID in 8 bytes, big-endian, then a line of the user's own rules and one for each
+    /// selector.
     pub fn encode(&self) -> Vec<u8> {
         let lines = [self.describe_root()].into_iter().chain(self.selectors.iter().map(Selector::describe));
         [&self.id.0.to_be_bytes()[..], &lines.collect::<Vec<_>>().join(&b'\n')].concat()
@@ -273,7 +277,8 @@ impl User {
     }
 }
 
-/// The rules, each selector as one: it may have come in several arguments.
+/// Joins the arguments of each parenthesized selector into one rule, because a selector may span several
+/// arguments.
 fn merge_selector_rules<'r>(rules: impl IntoIterator<Item = &'r [u8]>) -> Result<Vec<Vec<u8>>, String> {
     let (mut merged, mut open) = (Vec::new(), None);
     for rule in rules {

@@ -1,8 +1,8 @@
 //! The ACL users as this node knows them.
 //!
-//! Users are the fields of one replicated hash in a database that no client can select. This module holds a node's
-//! copy of that hash; [`super::refresh`] keeps it up to date. Until the node has a copy, no user exists, not even
-//! `default`, so authentication fails closed.
+//! Users are the fields of one replicated hash in a database that no client can select. This module holds a
+//! node's copy of that hash; [`super::refresh`] keeps it up to date. Until the node has a copy, no user
+//! exists, not even `default`, so authentication fails closed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ impl Users {
         self.snapshot.load().is_some()
     }
 
-    /// The user `name`, without `requirepass`.
+    /// The user `name` as it is stored, without the password from the `requirepass` setting.
     pub fn get(&self, name: &[u8]) -> Option<Arc<User>> {
         self.snapshot.load().as_ref()?.by_name.get(name).cloned()
     }
@@ -78,7 +78,8 @@ impl Users {
         self.snapshot.load().as_ref().is_some_and(|snapshot| snapshot.by_id.contains_key(&id))
     }
 
-    /// The current rules of the user `id`, or `None` if they permit everything. A deleted user has no permissions.
+    /// The current rules of the user `id`, or `None` if they permit everything. A deleted user has no
+    /// permissions.
     pub fn restrictions(&self, id: UserId) -> Option<Arc<User>> {
         match self.snapshot.load().as_ref().and_then(|snapshot| snapshot.by_id.get(&id)) {
             Some(user) if user.is_unrestricted() => None,

@@ -1,4 +1,5 @@
-//! `ACL …`. Changes are transactions on the key that has the users, so that two at a time do not lose each other's.
+//! The `ACL` subcommands. Each change is a transaction on the key that stores the users, so concurrent
+//! changes do not overwrite each other.
 
 use std::rc::Rc;
 
@@ -20,7 +21,7 @@ use crate::client::transaction_request::TransactionRequest;
 
 const BITS_DEFAULT: i64 = 256;
 const BITS_MAX: i64 = 4096;
-/// How many entries `ACL LOG` answers when it is not told.
+/// The default number of entries that `ACL LOG` returns.
 const ENTRIES_DEFAULT: usize = 10;
 const INVALID_BITS: CommandError = CommandError::text(
     "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
@@ -39,7 +40,7 @@ pub fn with_majority(cx: &CommandContext) -> CommandContext {
     cx.with_levels(Levels { read, write, quorums: Quorums::Strict })
 }
 
-/// `ACL SETUSER name [rule …]`. When it answers all nodes that are up go by it.
+/// `ACL SETUSER name [rule …]`. Replies once all live nodes have applied the change.
 pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let name = args.get(2);
     if has_spaces(name) {
@@ -58,7 +59,7 @@ pub async fn setuser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `ACL DELUSER name …`: how many there were. Their connections are closed.
+/// `ACL DELUSER name …`: returns the number of deleted users. Their connections are closed.
 pub async fn deluser(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if args.from(2).any(|name| name == DEFAULT) {
         return Err(CommandError::text("ERR The 'default' user cannot be removed"));
@@ -75,7 +76,7 @@ async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     Rc::new(TransactionRequest::of(cx, Resp::Two, args.clone())).submit(cx).await
 }
 
-/// `ACL LOAD`: reads the users now, and not within a second.
+/// `ACL LOAD`: reloads the users immediately, instead of at the next periodic refresh.
 pub async fn load(cx: &CommandContext) -> CommandResult {
     if refresh(cx.worker(), &cx.shared().users).await {
         return Ok(Reply::Ok);
@@ -112,7 +113,7 @@ pub fn list(cx: &ImmediateContext<'_>) -> Reply {
     Reply::Array(all.iter().map(|user| Reply::Bulk(line(user))).collect())
 }
 
-/// `ACL USERS`: their names.
+/// `ACL USERS`: the names of all users.
 pub fn users(cx: &ImmediateContext<'_>) -> Reply {
     let all = cx.shared.users.all(&cx.node.config.load());
     Reply::Array(all.iter().map(|user| Reply::bulk(user.name.as_slice())).collect())
@@ -184,7 +185,7 @@ fn entry_reply(entry: AclLogEntry, now_ms: u64) -> Reply {
     ])
 }
 
-/// `ACL DRYRUN name command [arg …]`: `OK`, or why not.
+/// `ACL DRYRUN name command [arg …]`: `OK`, or the reason why the user may not run the command.
 pub fn dryrun(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let (name, request) = (args.arg(2), args.from(3));
     let Some(user) = cx.shared.users.get(name) else {

@@ -1,4 +1,4 @@
-//! Small words shared by the immediate commands: options, what may be shown back.
+//! Helpers that commands share: parsing keywords, validating client names, and quoting arguments in errors.
 
 use std::borrow::Cow;
 
@@ -7,15 +7,15 @@ use gyre_protocol::Reply;
 
 use crate::client::commands::CommandError;
 
-/// Bytes of a client's text that an error repeats, as in Redis.
+/// The maximum number of bytes of a client's argument that an error message quotes, as in Redis.
 pub const ECHO_BYTES_MAX: usize = 128;
 
-/// Whether `argument` is `keyword`, whatever the case of its letters.
+/// Whether `argument` equals `keyword`, ignoring case.
 pub fn is(argument: &[u8], keyword: &str) -> bool {
     argument.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-/// `ON` or `OFF`, `YES` or `NO`: whichever pair the caller names.
+/// Parses one of two keywords, such as `ON` or `OFF`: `yes` gives `true` and `no` gives `false`.
 pub fn parse_switch(argument: &[u8], yes: &str, no: &str) -> Result<bool, CommandError> {
     match () {
         () if is(argument, yes) => Ok(true),
@@ -24,7 +24,7 @@ pub fn parse_switch(argument: &[u8], yes: &str, no: &str) -> Result<bool, Comman
     }
 }
 
-/// The level that `name` names, in any case.
+/// Parses the name of a consistency level, ignoring case.
 pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
     [Consistency::One, Consistency::Quorum, Consistency::All]
         .into_iter()
@@ -34,7 +34,7 @@ pub fn parse_level(name: &[u8]) -> Result<Consistency, CommandError> {
         })
 }
 
-/// A count or a time as an integer reply; none is so large that it would be cut.
+/// A count or a time as an integer reply. Saturates at `i64::MAX`, which real values never reach.
 pub fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
@@ -44,18 +44,19 @@ pub fn printable(argument: &[u8]) -> String {
     printable_prefix(argument, ECHO_BYTES_MAX)
 }
 
-/// The first `bytes_max` bytes of `argument`, as [`printable`]: up to a NUL, since Redis prints C strings.
+/// Like [`printable`], but truncated to `bytes_max` bytes. The text ends at the first NUL, because Redis
+/// prints C strings.
 pub fn printable_prefix(argument: &[u8], bytes_max: usize) -> String {
     let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     String::from_utf8_lossy(text.get(..bytes_max).unwrap_or(text)).into_owned()
 }
 
-/// An error whose text is built at run time; `text` begins with its code.
+/// An error whose message is built at run time. `text` must begin with the error code, such as `ERR`.
 pub fn text_error(text: String) -> CommandError {
     CommandError::Text(Cow::Owned(text))
 }
 
-/// The error of a subcommand that takes an option, but not so many.
+/// The error for too many optional arguments to the subcommand `name` of the command `container`.
 pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
     let (container, name) = (printable(container).to_ascii_uppercase(), printable(name));
     text_error(format!(
@@ -63,7 +64,8 @@ pub fn too_many_options(container: &[u8], name: &[u8]) -> CommandError {
     ))
 }
 
-/// The longest name, library name or library version of a client. Logs and `CLIENT LIST` repeat them.
+/// The maximum length of a client's name, library name or library version. Logs and `CLIENT LIST` include
+/// them.
 const CLIENT_NAME_BYTES_MAX: usize = 4 << 10;
 
 /// Checks the length of a client's name, library name or library version.
@@ -76,7 +78,7 @@ pub fn check_client_name_length(name: &[u8]) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Whether `text` may be a client's name or library: printable ASCII without spaces. Empty counts as printable.
+/// Whether `text` is valid as a client or library name: printable ASCII without spaces, or empty.
 pub fn is_printable_word(text: &[u8]) -> bool {
     text.iter().all(u8::is_ascii_graphic)
 }

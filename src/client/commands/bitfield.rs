@@ -19,7 +19,8 @@ const BAD_TYPE: CommandError = CommandError::text(
 const BAD_OVERFLOW: CommandError = CommandError::text("ERR Invalid OVERFLOW type specified");
 const ONLY_GET: CommandError = CommandError::text("ERR BITFIELD_RO only supports the GET subcommand");
 
-/// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET|INCRBY type offset value …]`. Where it only reads it is a read.
+/// `BITFIELD key [GET type offset | [OVERFLOW WRAP|SAT|FAIL] SET|INCRBY type offset value …]`. If all
+/// subcommands are `GET`, it runs as a plain read.
 pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let steps = parse(args, cx.string_bytes_max())?;
     if steps.iter().all(|step| step.action == BitAction::Get) {
@@ -32,7 +33,8 @@ pub async fn bitfield(cx: &CommandContext, args: &Arguments) -> CommandResult {
     rmw(cx, args.get(1), Rmw::BitField { steps: &bytes }).await
 }
 
-/// The memory that it takes to rewrite the chunks that `steps` touch, in bytes, as a [`Footprint`] counts values.
+/// The memory that it takes to rewrite the chunks that `steps` touch, in bytes, as a [`Footprint`] counts
+/// values.
 fn touched_bytes(steps: &[BitStep]) -> usize {
     /// A chunk is copied into the edit buffer, the row and the record.
     const COPIES: usize = 3;
@@ -59,7 +61,7 @@ async fn read(cx: &CommandContext, key: &[u8], steps: &[BitStep]) -> CommandResu
     .await
 }
 
-/// The subcommands, of a string of at most `bytes_max`.
+/// Parses the subcommands. Their offsets must lie within a string of `bytes_max` bytes.
 fn parse(args: &Arguments, bytes_max: u64) -> Result<Vec<BitStep>, CommandError> {
     let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
     let mut tokens = args.from(2);
@@ -88,7 +90,8 @@ fn parse_overflow(token: &[u8]) -> Result<Overflow, CommandError> {
         .ok_or(BAD_OVERFLOW)
 }
 
-/// `i8 100`, or `i8 #12` for the twelfth field of that width.
+/// Parses a type and an offset: `i8 100` for bit offset 100, or `i8 #12` for the field of that width at
+/// index 12.
 fn parse_field<'a>(
     tokens: &mut impl Iterator<Item = &'a [u8]>,
     bytes_max: u64,

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-/// What a range counts.
+/// The unit of a range's offsets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RangeUnit {
     #[default]
@@ -12,7 +12,7 @@ pub enum RangeUnit {
     Bit,
 }
 
-/// A stretch of bits, from the first to the one behind the last.
+/// A half-open range of bit offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BitRange {
     start: usize,
@@ -20,19 +20,20 @@ pub struct BitRange {
 }
 
 impl BitRange {
-    /// All of a string of `length` bytes.
+    /// All bits of a string of `length` bytes.
     pub fn all(length: usize) -> BitRange {
         BitRange { start: 0, end: length * 8 }
     }
 
-    /// What `start` to `end` (inclusive, negative from the end) means in a string of `length` bytes; `None` if that is empty.
+    /// Resolves the inclusive range `start` to `end` in a string of `length` bytes. Negative offsets count
+    /// from the end. Returns `None` if the range is empty.
     pub fn of(length: usize, start: i64, end: i64, unit: RangeUnit) -> Option<BitRange> {
         let scale = if unit == RangeUnit::Bit { 1 } else { 8 };
         let (start, end) = clamp(length * 8 / scale, start, end)?;
         Some(BitRange { start: start * scale, end: end * scale })
     }
 
-    /// The bytes that it touches, and the range as it stands in those.
+    /// Returns the bytes that the range touches, and the same bit range relative to the first of them.
     pub fn split_byte_range(self) -> (Range<usize>, BitRange) {
         let bytes = self.start / 8..self.end.div_ceil(8);
         let before = bytes.start * 8;
@@ -40,14 +41,16 @@ impl BitRange {
     }
 }
 
-/// Whether both ends count from the end and are the wrong way round. GETRANGE and BITCOUNT take that as empty;
-/// BITPOS does not, and so finds the first element when both lie before it.
+/// Whether both offsets are negative and `start` is after `end`. GETRANGE and BITCOUNT treat such a range as
+/// empty. BITPOS does not: if both offsets lie before the start of the string, it searches the first byte or
+/// bit.
 pub fn is_backward(start: i64, end: i64) -> bool {
     start < 0 && end < 0 && start > end
 }
 
-/// What the inclusive range `start` to `end`, negative from the end, means in a sequence of `length` elements: the
-/// first, and the one behind the last. Ends before the first element are moved to it. `None` if the range is empty.
+/// Converts the inclusive range `start` to `end` into a half-open range in a sequence of `length` elements.
+/// Negative offsets count from the end, and offsets before the first element are clamped to it. Returns
+/// `None` if the range is empty.
 pub fn clamp(length: usize, start: i64, end: i64) -> Option<(usize, usize)> {
     let length = i64::try_from(length).ok()?;
     let from_front = |index: i64| if index < 0 { (index + length).max(0) } else { index };
@@ -58,7 +61,7 @@ pub fn clamp(length: usize, start: i64, end: i64) -> Option<(usize, usize)> {
     Some((usize::try_from(start).ok()?, usize::try_from(end + 1).ok()?))
 }
 
-/// Bit `offset`; zero past the end.
+/// The bit at `offset`. Bits past the end of `bytes` are zero.
 pub fn bit_at(bytes: &[u8], offset: u64) -> bool {
     let byte = usize::try_from(offset >> 3).ok().and_then(|index| bytes.get(index));
     byte.is_some_and(|byte| byte & (0x80 >> (offset & 7)) != 0)
@@ -92,7 +95,7 @@ pub fn position(bytes: &[u8], range: BitRange, bit: bool) -> Option<u64> {
         .or_else(|| tail.and_then(|(byte, mask)| found(body_from + body.len(), byte, mask)))
 }
 
-/// A byte of which only the bits of a mask belong to a range.
+/// A byte that is only partly within a range, and the mask of the bits that are.
 type PartialByte = Option<(u8, u8)>;
 
 /// The range as a partial first byte, whole bytes, and a partial last byte.
@@ -114,14 +117,14 @@ fn masked_ones((byte, mask): (u8, u8)) -> u64 {
     u64::from((byte & mask).count_ones())
 }
 
-/// What BITOP does.
+/// The operation of a BITOP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BitOperation {
     And,
     Or,
-    /// An odd number of sources.
+    /// Sets the bits that are set in an odd number of sources.
     Xor,
-    /// Not the only source.
+    /// Inverts its single source.
     Not,
 }
 
@@ -147,7 +150,7 @@ pub struct Combination {
 }
 
 impl Combination {
-    /// The identity of `operation`. `length` is that of the longest source.
+    /// Starts with the identity element of `operation`. `length` is the length of the longest source.
     pub fn new(operation: BitOperation, length: usize) -> Combination {
         let identity = if matches!(operation, BitOperation::And | BitOperation::Not) { 0xff } else { 0 };
         Combination { operation, bytes: vec![identity; length], end: length }
@@ -168,7 +171,7 @@ impl Combination {
         }
     }
 
-    /// The result.
+    /// Returns the result of combining all added sources.
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }

@@ -16,7 +16,7 @@ const BAD_BIT_ARGUMENT: CommandError = CommandError::text("ERR The bit argument 
 const NOT_NEEDS_ONE_SOURCE: CommandError =
     CommandError::text("ERR BITOP NOT must be called with a single source key.");
 
-/// A BITOP with a result this long lets other clients run after each source.
+/// A BITOP whose result has at least this many bytes yields to other clients after each source.
 const YIELD_BYTES: usize = 1 << 20;
 
 /// `SETBIT key offset value`.
@@ -37,7 +37,7 @@ pub async fn getbit(cx: &CommandContext, args: &Arguments) -> CommandResult {
     .await
 }
 
-/// `BITCOUNT key [start end [BYTE|BIT]]`. As in Redis, a range is not looked at where there is no string.
+/// `BITCOUNT key [start end [BYTE|BIT]]`. As in Redis, the range is not validated if the key does not exist.
 pub async fn bitcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
     with_text(cx, args.get(1), |text| {
         let Some(text) = text else { return Ok(Reply::Integer(0)) };
@@ -57,7 +57,8 @@ pub async fn bitcount(cx: &CommandContext, args: &Arguments) -> CommandResult {
 
 /// `BITPOS key bit [start [end [BYTE|BIT]]]`.
 ///
-/// A string is followed by zeros for ever: so a zero is found behind it, unless `end` was given.
+/// Unless `end` is given, the string is treated as padded with zeros, so a search for 0 in a string of ones
+/// returns the first bit after it.
 pub async fn bitpos(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let bit = match integer(args.get(2))? {
         0 => false,
@@ -111,7 +112,8 @@ pub async fn bitop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::count(result.len()))
 }
 
-/// The result of a BITOP, which is `length` bytes long. Only one source at a time is assembled.
+/// Computes the result of a BITOP, which is `length` bytes long. Only one source at a time is assembled from
+/// its chunks.
 async fn combine(
     cx: &CommandContext,
     operation: BitOperation,
@@ -131,7 +133,7 @@ async fn combine(
     Ok(result.into_bytes())
 }
 
-/// The unit at argument `index`, if there is one: bytes by default.
+/// Parses the optional unit at argument `index`. The default is bytes.
 fn unit(args: &Arguments, index: usize) -> Result<RangeUnit, CommandError> {
     match () {
         () if args.len() <= index || is(args.get(index), "byte") => Ok(RangeUnit::Byte),

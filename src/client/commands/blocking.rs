@@ -1,7 +1,8 @@
-//! Commands that wait until there is something for them: `BLPOP` and its kin.
+//! Blocking commands, such as `BLPOP`.
 //!
-//! The command is tried as if it did not wait. If it finds nothing, the client gets in line on the node that leads the changes of each key
-//! ([`crate::worker::wait_queues`]), and tries again when it is woken. In a transaction nothing waits.
+//! A command first runs in its non-blocking form. If that finds nothing, the client joins a wait queue on the
+//! primary of each key ([`crate::worker::wait_queues`]), and retries when it is woken. Commands in a
+//! transaction never block.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -22,15 +23,15 @@ use crate::client::rpc;
 use crate::client::transaction_request::{self, TransactionRequest};
 use crate::worker::wait_queues::{WaitCondition, newest_entry};
 
-/// Before it tries again what the cluster could not do.
+/// The delay before a retry after an `UNAVAILABLE` error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Longer times would overflow the clock.
+/// Longer timeouts could overflow the clock, so they are treated as unlimited.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 32);
 
 const UNBLOCKED: CommandError = CommandError::text("UNBLOCKED client unblocked via CLIENT UNBLOCK");
 
-/// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: the key with what it gave.
+/// `BLPOP key … timeout`, `BRPOP`, `BZPOPMIN`, `BZPOPMAX`: returns the key and the element popped from it.
 pub async fn pop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let keys: Vec<&[u8]> = args.from(1).take(args.len().saturating_sub(2)).collect();
     let timeout = timeout(args.get(args.len().saturating_sub(1)))?;
@@ -59,7 +60,8 @@ pub async fn pop(cx: &CommandContext, args: &Arguments) -> CommandResult {
     wait(cx, args, &keys, kind, timeout, attempt).await.map(|reply| reply.unwrap_or(Reply::NullArray))
 }
 
-/// `BLMPOP timeout numkeys key … LEFT|RIGHT [COUNT count]`, `BZMPOP timeout numkeys key … MIN|MAX [COUNT count]`.
+/// `BLMPOP timeout numkeys key … LEFT|RIGHT [COUNT count]`,
+/// `BZMPOP timeout numkeys key … MIN|MAX [COUNT count]`.
 pub async fn pop_many(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (is_list, timeout) = (is(args.get(0), "blmpop"), timeout(args.get(1))?);
     let (name, kind): (&[u8], _) =
@@ -93,7 +95,7 @@ pub async fn lmove(cx: &CommandContext, args: &Arguments) -> CommandResult {
         .map(|reply| reply.unwrap_or(Reply::Null))
 }
 
-/// A timeout in seconds; `None` is no limit.
+/// Parses a timeout in seconds. Returns `None` for 0, which means no limit.
 fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     let seconds: Option<f64> = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     let invalid = CommandError::text("ERR timeout is not a float or out of range");
@@ -105,11 +107,12 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     }
 }
 
-/// Tries until `attempt` gives something, one of `keys` being a collection of `kind` each time, or a stream with another newest entry; `None` after
-/// `timeout`.
+/// Runs `attempt` until it returns a reply. Between attempts, waits until one of `keys` holds a collection of
+/// `kind` or, for streams, until its newest entry changes. Returns `None` after `timeout`.
 ///
 /// # Errors
-/// The errors of `attempt`; [`UNBLOCKED`]; and `NOPERM` once the user may no longer run `request`, the blocking command.
+/// The errors of `attempt`; [`UNBLOCKED`]; and `NOPERM` once the user may no longer run `request`, the
+/// blocking command.
 pub async fn wait(
     cx: &CommandContext,
     request: &Arguments,
@@ -138,7 +141,8 @@ pub async fn wait(
                 let record = cx.read(cx.db(), key).await?;
                 wanted.push(WaitCondition { kind, last_seen_entry: Some(newest_entry(&record)) });
             }
-            // Now it is known what has been seen.
+            // Retry now that the newest entries are recorded, so that an entry added since the last attempt
+            // is not missed.
             if let Some(reply) = attempt().await? {
                 return Ok(Some(reply));
             }
@@ -152,7 +156,8 @@ pub async fn wait(
                 None => Some(select_all(waits).await),
             }
         };
-        // All of its places are kept while it tries: it may take from any of the keys, and the next in line has to wait for that.
+        // The client keeps its position in every wait queue during the retry: it may pop from any of the
+        // keys, and the next waiter must not overtake it.
         let _wait_guards = tokio::select! {
             reason = &mut unblocked => match reason {
                 Ok(UnblockReason::Error) => return Err(UNBLOCKED),
@@ -169,13 +174,14 @@ pub async fn wait(
             connection.session.borrow_mut().end();
             return Ok(None);
         }
-        // A transaction tells its errors as a reply: it may have run on another node.
+        // A transaction may have run on another node, so it returns errors as replies. Convert other errors
+        // to the same form.
         match attempt().await.unwrap_or_else(|error| Some(error.into())) {
             None => {}
-            // What has become another type meanwhile may be the right one again.
+            // A key changed its type during the wait. Keep waiting, because it may get the right type again.
             Some(Reply::Error(text))
                 if text.starts_with("WRONGTYPE") && !any_key_has_kind(cx, keys, kind).await => {}
-            // Nothing was done, and it goes on when the node is there again, or another one leads.
+            // The attempt had no effect. Retry until the node returns or another one becomes the primary.
             Some(Reply::Error(text)) if text.starts_with("UNAVAILABLE") => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }

@@ -1,14 +1,14 @@
-//! `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`: the keys of one slot, wherever they are, in the connection's
-//! database.
+//! `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`: the keys of one slot in the connection's database,
+//! whichever nodes store them.
 
 use gyre_protocol::{Reply, integer};
 use gyre_storage::{SLOTS, Slot, SlotRun, SlotSet};
 
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
-/// Keys asked for at a time.
+/// The number of keys to request per page.
 const PAGE_KEYS: usize = 1_000;
-/// How far position prefixes, of 32 bits, reach below the 14 bits of the slot.
+/// A ring position prefix has 32 bits: the 14 bits of the slot, followed by this many more.
 const SLOT_PREFIX_BITS: u32 = 18;
 
 /// `CLUSTER COUNTKEYSINSLOT slot`.
@@ -35,7 +35,7 @@ pub async fn get_keys_in_slot(cx: &CommandContext, args: &Arguments) -> CommandR
     Ok(Reply::Array(keys))
 }
 
-/// Hands the keys of `slot` to `consume`, page by page, until it answers false.
+/// Passes the keys of `slot` to `consume`, page by page, until it returns `false`.
 async fn each_page(
     cx: &CommandContext,
     slot: Slot,
@@ -56,7 +56,7 @@ fn slot(number: i64) -> Option<Slot> {
     Slot::try_from(number).ok().filter(|slot| *slot < SLOTS)
 }
 
-/// The position prefixes of `slot`: from the first to behind the last.
+/// The half-open range of the ring position prefixes of `slot`.
 fn prefixes(slot: Slot) -> (u64, u64) {
     (u64::from(slot) << SLOT_PREFIX_BITS, (u64::from(slot) + 1) << SLOT_PREFIX_BITS)
 }

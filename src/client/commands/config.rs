@@ -1,4 +1,4 @@
-//! `CONFIG …`: the settings of this node.
+//! The `CONFIG` subcommands, which read and change this node's settings.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,8 +13,8 @@ use crate::client::commands::{CommandError, CommandResult, ImmediateContext};
 use crate::config::Config;
 use crate::tls::{TlsCredentials, TlsState};
 
-/// `CONFIG GET pattern …`: each parameter once, however many patterns it matches. One that was asked for by name is called
-/// as it was there.
+/// `CONFIG GET pattern …`: returns each parameter once, however many patterns it matches. A parameter that is
+/// requested by its literal name is returned with the client's spelling.
 pub fn get(config: &Config, args: Args<'_>) -> Reply {
     if let Err(error) = args.from(2).into_iter().try_for_each(glob::check) {
         return CommandError::from(error).into();
@@ -30,7 +30,7 @@ pub fn get(config: &Config, args: Args<'_>) -> Reply {
     Reply::Map(found.into_values().collect())
 }
 
-/// `CONFIG SET parameter value …`: all or none.
+/// `CONFIG SET parameter value …`: changes either all of the parameters or none.
 pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandResult {
     let argv: Vec<Cow<'_, str>> = args.from(2).into_iter().map(String::from_utf8_lossy).collect();
     let (pairs, []) = argv.as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
@@ -38,14 +38,14 @@ pub fn set(config: &ArcSwap<Config>, tls: &TlsState, args: Args<'_>) -> CommandR
     let is_utf8 = pairs.iter().all(|[_, value]| matches!(value, Cow::Borrowed(_)));
     let pairs: Vec<(&str, &str)> =
         pairs.iter().map(|[name, value]| (name.as_ref(), value.as_ref())).collect();
-    // Repeated only when another worker has changed a setting in between.
+    // The loop repeats only if another worker has changed a setting concurrently.
     loop {
         let current = config.load_full();
         let changed = current.with(&pairs).map_err(|error| text_error(error.reply_text()))?;
         if !is_utf8 {
             return Err(CommandError::text("ERR CONFIG SET takes values in UTF-8 only"));
         }
-        // Also if the names stay the same: then the files are read again.
+        // Setting any TLS parameter reloads the certificate files, even if their paths are unchanged.
         let affects_tls = pairs.iter().any(|(name, _)| name.to_ascii_lowercase().starts_with("tls-"));
         let credentials = if affects_tls { Some(TlsCredentials::read(&changed)) } else { None };
         let credentials = credentials

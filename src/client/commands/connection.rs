@@ -1,4 +1,4 @@
-//! `PING`, `ECHO`, `QUIT`, `HELLO`, `AUTH`, `RESET`, `SELECT`: what a connection says about itself.
+//! Connection commands: `PING`, `ECHO`, `QUIT`, `HELLO`, `AUTH`, `RESET` and `SELECT`.
 
 use gyre_cluster::pubsub::ByKind;
 use gyre_protocol::{Args, Reply, Resp, integer};
@@ -30,7 +30,7 @@ const HELLO_NEEDS_AUTH: CommandError = CommandError::text(
 pub const BAD_CLIENT_NAME: CommandError =
     CommandError::text("ERR Client names cannot contain spaces, newlines or special characters.");
 
-/// `PING [message]`. Among messages of RESP2 the reply looks like one.
+/// `PING [message]`. For a RESP2 subscriber, the reply has the form of a pub/sub message.
 pub fn ping(settings: &SessionSettings, args: Args<'_>) -> CommandResult {
     let is_resp2_subscriber = settings.resp == Resp::Two && settings.is_subscriber();
     match args.len() {
@@ -59,7 +59,7 @@ pub fn select(settings: &mut SessionSettings, config: &Config, args: Args<'_>) -
     Ok(Reply::Ok)
 }
 
-/// `RESET`: the connection as it was when it was accepted, except for its library name.
+/// `RESET`: restores the connection's initial state, except for its library name and version.
 pub fn reset(settings: &mut SessionSettings, users: &Users, config: &Config) -> Reply {
     settings.db = 0;
     settings.resp = Resp::Two;
@@ -95,7 +95,7 @@ pub fn auth(
     Ok(Reply::Ok)
 }
 
-/// `HELLO [version [AUTH user password] [SETNAME name]]`. Nothing changes unless all of it is in order.
+/// `HELLO [version [AUTH user password] [SETNAME name]]`. Changes nothing unless all arguments are valid.
 pub fn hello(
     settings: &mut SessionSettings,
     (users, config): (&Users, &Config),
@@ -136,7 +136,7 @@ fn credentials(args: Args<'_>) -> Option<(&[u8], &[u8])> {
     }
 }
 
-/// Logs the request `args` if it was `result` that the password is wrong.
+/// Records the request `args` in the ACL log if `result` is a `WRONGPASS` error. Returns `result` unchanged.
 pub fn log_failed_login(cx: &ImmediateContext<'_>, args: Args<'_>, result: CommandResult) -> CommandResult {
     if result == Err(WRONG_PASSWORD)
         && let Some((name, _)) = credentials(args)
@@ -237,7 +237,7 @@ mod tests {
     fn error(result: CommandResult) -> String {
         match result {
             Err(CommandError::Text(text)) => text.into_owned(),
-            other => panic!("not an error text: {other:?}"),
+            other => panic!("not a text error: {other:?}"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! `CONSISTENCY`, `READONLY`, `READWRITE`, `ASKING`: how many replicas a connection waits for, and whose answers count.
+//! `CONSISTENCY`, `READONLY` and `READWRITE`, which set a connection's consistency levels and quorum mode.
 
 use gyre_cluster::level::{Consistency, Quorums};
 use gyre_protocol::{Args, Reply};
@@ -7,8 +7,9 @@ use crate::client::commands::args::{is, parse_level};
 use crate::client::commands::{CommandError, CommandResult};
 use crate::client::settings::{Levels, SessionSettings};
 
-/// `CONSISTENCY [READ] [WRITE] ONE|QUORUM|ALL … [SLOPPY|STRICT]`: sets the levels of this connection. A level without
-/// READ or WRITE before it is for both, the mode always is. Without arguments: what is in force.
+/// `CONSISTENCY [READ] [WRITE] ONE|QUORUM|ALL … [SLOPPY|STRICT]`: sets the levels of this connection. A level
+/// that is not preceded by READ or WRITE applies to both, and so does the mode. Without arguments, returns
+/// the current settings.
 pub fn consistency(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     if args.len() < 2 {
         return Ok(report(settings.levels));
@@ -36,7 +37,7 @@ pub fn readonly(settings: &mut SessionSettings) -> Reply {
     Reply::Ok
 }
 
-/// `READWRITE`: reads at the level in force before `READONLY`.
+/// `READWRITE`: restores the read level that applied before `READONLY`.
 pub fn readwrite(settings: &mut SessionSettings) -> Reply {
     if let Some(before) = settings.levels_before_readonly.take() {
         settings.levels.read = before.read;
@@ -52,7 +53,7 @@ fn report(levels: Levels) -> Reply {
     ])
 }
 
-/// What the arguments of `CONSISTENCY` choose.
+/// The parsed arguments of `CONSISTENCY`.
 #[derive(Debug, Default, PartialEq)]
 struct LevelOptions {
     read: Option<Consistency>,

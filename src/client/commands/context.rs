@@ -1,4 +1,5 @@
-//! What an asynchronous command may do: read, write, modify and scan keys through the worker's coordinator.
+//! The contexts in which commands run. A [`CommandContext`] lets an asynchronous command read, write and scan
+//! keys through the worker's coordinator.
 
 mod keyspace;
 mod receipts;
@@ -35,7 +36,7 @@ use crate::client::transaction::Transaction;
 use crate::worker::Worker;
 use crate::worker::node::Node;
 
-/// What a command sees that answers at once.
+/// The context of an immediate command, which replies without waiting for anything.
 pub struct ImmediateContext<'a> {
     /// The connection's own state.
     pub settings: &'a mut SessionSettings,
@@ -46,12 +47,13 @@ pub struct ImmediateContext<'a> {
     pub now: Now,
 }
 
-/// What a command accumulates, shared by all copies of its context.
+/// The side effects that a command accumulates. All copies of its context share them.
 #[derive(Default)]
 struct CommandEffects {
-    /// What the client must not cache, because it may have changed since it was read.
+    /// Invalidations for keys that may have changed since they were read, so that the client must not cache
+    /// them.
     invalidations: RefCell<Vec<Invalidation>>,
-    /// The receipts of its writes, if it has no connection on this worker.
+    /// The receipts of the command's writes, if it has no connection on this worker.
     acknowledgements: RefCell<Acknowledgements>,
 }
 
@@ -59,29 +61,31 @@ struct CommandEffects {
 pub struct CommandContext {
     worker: Rc<Worker>,
     connections: Rc<Connections>,
-    /// The place of the client's connection.
+    /// The index of the client's connection in `connections`.
     connection_index: u32,
-    /// The id of the client, since another may have its place by now.
+    /// The client's ID. It detects whether another connection has reused the index.
     client: u64,
     db: Cell<u8>,
     levels: Levels,
-    /// Whether the client keeps what the command reads.
+    /// Whether the client caches what the command reads.
     is_cached: bool,
-    /// Another connection is told what it must not keep.
+    /// Whether the client's invalidations are redirected to another connection.
     is_redirected: bool,
     effects: Rc<CommandEffects>,
-    /// What it is a part of, if it is.
+    /// The transaction that the command is part of, if any.
     transaction: Option<Rc<Transaction>>,
-    /// Whether a script has called it.
+    /// Whether a script called the command.
     is_scripted: bool,
-    /// The user that runs the command, or `None` for the node itself. Its rules are looked up at each check.
+    /// The user that runs the command, or `None` for the node itself. The user's rules are looked up at each
+    /// check.
     user: Cell<Option<UserId>>,
-    /// The id of the [`TransactionRequest`](crate::client::transaction_request::TransactionRequest) that the command is part of, or 0.
+    /// The ID of the [`TransactionRequest`](crate::client::transaction_request::TransactionRequest) that the
+    /// command is part of, or 0.
     txn_id: u64,
 }
 
 impl CommandContext {
-    /// The context of a command from the connection with the given index and `settings`. The flag says
+    /// The context of a command from the connection with the given index and `settings`. `is_cached` says
     /// whether the client caches what the command reads.
     pub fn new(
         worker: Rc<Worker>,
@@ -121,42 +125,42 @@ impl CommandContext {
         }
     }
 
-    /// The same for a request of `user`; with `None`, for one that needs no authorization.
+    /// Sets the user that runs the command. `None` means that it needs no authorization.
     pub fn with_user(self, user: Option<UserId>) -> CommandContext {
         CommandContext { user: Cell::new(user), ..self }
     }
 
-    /// The same at other levels.
+    /// A copy of this context with other consistency levels.
     pub fn with_levels(&self, levels: Levels) -> CommandContext {
         CommandContext { levels, ..self.copy() }
     }
 
-    /// The same for a command that is a part of the job `txn_id`, which runs in `transaction`.
+    /// A copy of this context for a command that runs in `transaction`, as part of the request `txn_id`.
     pub fn within_transaction(&self, transaction: Rc<Transaction>, txn_id: u64) -> CommandContext {
         CommandContext { transaction: Some(transaction), txn_id, ..self.copy() }
     }
 
-    /// The id of the job that the command is part of, or 0.
+    /// The ID of the transaction request that the command is part of, or 0.
     pub fn txn_id(&self) -> u64 {
         self.txn_id
     }
 
-    /// The same for what a script calls: it changes nothing of the connection.
+    /// A copy of this context for commands that a script calls. They cannot change the connection's state.
     pub fn for_script(&self) -> CommandContext {
         CommandContext { is_scripted: true, ..self.copy() }
     }
 
-    /// The same for a client that may begin to keep what it reads.
+    /// A copy of this context for a client that may start caching what it reads.
     pub fn with_caching(&self) -> CommandContext {
         CommandContext { is_cached: true, ..self.copy() }
     }
 
-    /// Whether a script has called it.
+    /// Whether a script called the command.
     pub fn is_scripted(&self) -> bool {
         self.is_scripted
     }
 
-    /// The same outside of any transaction.
+    /// A copy of this context that is not part of any transaction.
     pub fn outside_transaction(&self) -> CommandContext {
         CommandContext { transaction: None, is_cached: false, ..self.copy() }
     }
@@ -179,7 +183,7 @@ impl CommandContext {
         self.user.get()
     }
 
-    /// The current rules of that user; `None` if everything is permitted.
+    /// The current rules of the command's user; `None` if everything is permitted.
     pub fn restrictions(&self) -> Option<Arc<User>> {
         self.shared().users.restrictions(self.user()?)
     }
@@ -198,12 +202,12 @@ impl CommandContext {
         authorize(self.node(), &self.shared().users.log, &user, (command, args), origin, client)
     }
 
-    /// What the command is a part of.
+    /// The transaction that the command is part of, if any.
     pub fn transaction(&self) -> Option<&Rc<Transaction>> {
         self.transaction.as_ref()
     }
 
-    /// Hands in the reply of the command, whose number is `sequence`.
+    /// Delivers the command's reply to its connection. `sequence` is the command's position in the pipeline.
     pub fn complete(&self, sequence: u32, reply: &Reply, arguments: &Arguments) {
         let (target, mut invalidations) =
             ((self.connection_index, sequence), self.effects.invalidations.take());
@@ -223,7 +227,7 @@ impl CommandContext {
         &self.connections
     }
 
-    /// Whether the client keeps what the command reads.
+    /// Whether the client caches what the command reads.
     pub fn is_cached(&self) -> bool {
         self.is_cached
     }
@@ -238,7 +242,7 @@ impl CommandContext {
         self.worker.node()
     }
 
-    /// What all connections of the node share.
+    /// The state that all connections of the node share.
     pub fn shared(&self) -> &Arc<SharedState> {
         &self.connections.shared
     }
@@ -248,12 +252,12 @@ impl CommandContext {
         &self.worker
     }
 
-    /// The wall clock. It stands still within a transaction.
+    /// The wall clock time. It does not advance within a transaction.
     pub fn now(&self) -> UnixMillis {
         self.transaction.as_ref().map_or_else(|| self.worker.now().wall, |transaction| transaction.now)
     }
 
-    /// How long a string may become.
+    /// The maximum length of a string, in bytes.
     pub fn string_bytes_max(&self) -> u64 {
         self.node().config.load().proto_max_bulk_len as u64
     }
@@ -273,8 +277,9 @@ impl CommandContext {
         self.read_elements(db, key, ReadMode::Versions, || Some(Vec::new())).await
     }
 
-    /// As [`CommandContext::read`]. If the key has a large collection that is not at hand, it is read at the `element_ids`, which are all that is looked at.
-    /// Without any it is [`Failure::LargeCollection`].
+    /// As [`CommandContext::read`], for a command that needs only some elements. If the key holds a large
+    /// collection that is not in memory, reads only the elements that `element_ids` returns. If that returns
+    /// `None`, fails with [`Failure::LargeCollection`].
     pub async fn read_elements(
         &self,
         db: u8,
@@ -342,7 +347,8 @@ impl CommandContext {
         }
     }
 
-    /// A blind write at the connection's write level: a string value, or `None` for a tombstone. Answers its version.
+    /// A blind write at the connection's write level: a string value, or `None` for a tombstone. Returns the
+    /// version of the write.
     pub async fn write(
         &self,
         db: u8,
@@ -370,7 +376,7 @@ impl CommandContext {
         }
     }
 
-    /// A read-modify-write, serialised on the key's first live replica, at the connection's levels.
+    /// A read-modify-write, serialized on the key's primary, at the connection's levels.
     pub async fn rmw(&self, db: u8, key: &[u8], rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let key = KeyRef::new(db, key);
         let reply = self.run_on_primary(key, rmw).await?;
@@ -378,7 +384,7 @@ impl CommandContext {
         Ok(reply)
     }
 
-    /// The same of what changes nothing.
+    /// As [`CommandContext::rmw`], but sends no invalidations, so it suits operations that only read.
     pub async fn run_on_primary(&self, key: KeyRef<'_>, rmw: &Rmw<'_>) -> Result<RmwReply, CommandError> {
         let outcome = match &self.transaction {
             Some(transaction) => transaction.rmw(self, key, rmw).await,
@@ -400,7 +406,7 @@ impl CommandContext {
         }
     }
 
-    /// Whether the client keeps what the command reads of `key`.
+    /// Whether the client caches what the command reads from `key`.
     fn caches_key(&self, key: KeyRef<'_>) -> bool {
         let covers = |connection: Rc<Connection>| {
             connection
@@ -414,7 +420,7 @@ impl CommandContext {
         self.is_cached && is_client_db(key.db) && self.connection().is_some_and(covers)
     }
 
-    /// The client is going to keep what is read of `key`.
+    /// Registers in the tracking table that the client is about to read and cache `key`.
     fn begin_tracking(&self, key: KeyRef<'_>) -> TrackingClientId {
         let handle = self.handle();
         let entries_max = self.node().config.load().tracking_table_max_keys;
@@ -424,7 +430,8 @@ impl CommandContext {
         handle
     }
 
-    /// The command has changed `key`: clients of this node that keep it hear of it before this one has its reply.
+    /// Reports that the command has changed `key`. Clients of this node that cache the key receive an
+    /// invalidation before this command's reply is sent.
     pub async fn invalidate_key(&self, key: KeyRef<'_>, version: Version) {
         match &self.transaction {
             _ if !is_client_db(key.db) => {}
@@ -434,14 +441,15 @@ impl CommandContext {
         }
     }
 
-    /// Tells clients of this node of the copies that `find` says this command has made old.
+    /// Sends the invalidations that `find` returns to the clients of this node, and waits until they are
+    /// sent.
     pub async fn invalidate(&self, find: impl FnOnce(&mut TrackingTable) -> Vec<Invalidation>) {
         if self.node().are_keys_tracked() {
             tracking::invalidate(&self.worker, self.shared(), Some(self.client), find).sent().await;
         }
     }
 
-    /// What each replica of `key` in database `db` holds, the primary first.
+    /// The state of `key` in database `db` on each of its replicas, the primary first.
     pub async fn replicas(&self, db: u8, key: &[u8]) -> Result<Vec<(NodeId, ReplicaState)>, CommandError> {
         let outcome =
             self.worker.execute(|core, shell, now, tag| core.replicas(shell, now, tag, KeyRef::new(db, key)));
@@ -451,7 +459,8 @@ impl CommandContext {
         }
     }
 
-    /// The keys that clients of this node ask for most, as each of its workers sees them.
+    /// The keys that this node's clients access most often. Each worker reports its own, so a key may appear
+    /// more than once.
     pub async fn hot_keys(&self) -> Vec<HotKey> {
         let (sender, mut keys) = tokio::sync::mpsc::unbounded_channel();
         self.node().on_every_worker(move |worker| {
@@ -465,7 +474,7 @@ impl CommandContext {
         all
     }
 
-    /// Calls `work` with what commands see that are answered at once; `None` if the node is stopping.
+    /// Calls `work` with an [`ImmediateContext`] for this command. Returns `None` if the node is stopping.
     pub fn with_immediate_context<R>(&self, work: impl FnOnce(&mut ImmediateContext<'_>) -> R) -> Option<R> {
         let (node, shared, now) = (self.node(), self.shared(), Now { wall: self.now(), ..self.worker.now() });
         if let Some(connection) = self.connection().filter(|_| !self.is_scripted) {
@@ -494,19 +503,19 @@ impl CommandContext {
         Some(result)
     }
 
-    /// The connection, by the number under which others know it.
+    /// The ID of the connection in the node's tracking and subscription tables.
     pub fn handle(&self) -> TrackingClientId {
         tracking::client_handle(self.worker.index, self.connection_index, self.client)
     }
 
-    /// The connection, unless it is gone.
+    /// The command's connection; `None` if it has closed or is not on this worker.
     pub fn connection(&self) -> Option<Rc<Connection>> {
         let connection = self.connections.get(self.connection_index)?;
         let is_own = connection.session.borrow().settings.id == self.client;
         is_own.then_some(connection)
     }
 
-    /// Syncs this node's write-ahead log. Answers whether the disk took it.
+    /// Syncs this node's write-ahead log, and returns whether that succeeded.
     pub async fn sync(&self) -> bool {
         let store = Arc::clone(&self.node().store);
         matches!(tokio::task::spawn_blocking(move || store.sync()).await, Ok(Ok(())))

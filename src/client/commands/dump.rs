@@ -1,4 +1,5 @@
-//! `DUMP` and `RESTORE`: values in Redis's format, so that keys go from one to the other and back.
+//! `DUMP` and `RESTORE`. They use Redis's serialization format, so keys can be moved between Redis and Gyre
+//! in both directions.
 
 use gyre_cluster::rmw::{ExpiryChange, Rmw, RmwReply, SetCondition};
 use gyre_collections::{check_restorable, from_rdb, to_rdb};
@@ -36,7 +37,7 @@ pub async fn dump(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(value.map_or(Reply::Null, |value| Reply::Bulk(gyre_rdb::dump(&value))))
 }
 
-/// What stands behind the payload. How long the key was idle and how often it was used is not kept, but looked at.
+/// The options of `RESTORE`. `IDLETIME` and `FREQ` are validated and then ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Options {
     may_replace: bool,
@@ -77,7 +78,7 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(1);
     let (expiry, value) = match parse(cx, args, options) {
         Ok(parsed) => parsed,
-        // Redis looks at the key first.
+        // Redis reports an existing key before it reports invalid arguments.
         Err(_) if !options.may_replace && exists(cx, key).await? => return Err(BUSY),
         Err(error) => return Err(error),
     };
@@ -92,7 +93,7 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
         return Ok(Reply::Ok);
     }
     check_restorable(&value)?;
-    // `replace` counts a collection.
+    // Only a string is counted against the memory budget here, because `replace` counts a collection itself.
     let string_bytes = if let Value::String(string) = &value { string.len() } else { 0 };
     let _expansion = Footprint::of_expansion(cx, string_bytes, args.get(3).len())?;
     let is_written = match from_rdb(value, cx.now()) {
@@ -111,7 +112,7 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if is_written { Ok(Reply::Ok) } else { Err(BUSY) }
 }
 
-/// When the key is to expire, and what it is to be.
+/// Parses the TTL and the payload of `RESTORE` into the key's expiry time and value.
 fn parse(
     cx: &CommandContext,
     args: &Arguments,
@@ -133,8 +134,8 @@ fn parse(
     }
 }
 
-/// The memory that the value in `payload` may take. Writing a collection takes several times its size, so a compressed
-/// one may expand less than a string.
+/// The maximum memory that the decoded `payload` may take. Writing a collection takes several times its size,
+/// so the limit is lower for a compressed collection than for a string.
 fn decoded_bytes_max(cx: &CommandContext, payload: &[u8]) -> u64 {
     if payload.first() == Some(&STRING_TYPE) {
         return cx.string_bytes_max();

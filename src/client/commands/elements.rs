@@ -1,7 +1,8 @@
-//! Hashes, sets, sorted sets, lists and streams: what [`gyre_collections`] makes of their commands, on the keys of the cluster.
+//! Commands on hashes, sets, sorted sets, lists and streams. [`gyre_collections`] implements them, and this
+//! module runs them on the cluster's keys.
 //!
-//! A command on one key that may change it is run by the key's leader; one that only reads here. Commands that change several keys are
-//! [transactions](crate::client::transaction).
+//! A command that may change one key runs on the key's primary. A read-only command runs on the coordinator.
+//! Commands that change several keys are [transactions](crate::client::transaction).
 
 use gyre_cluster::coordinator::ReadMode;
 use gyre_cluster::outcome::Failure;
@@ -20,12 +21,13 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::{Footprint, over_limit};
 use crate::client::table;
 
-/// How many members repeated keys may add to the input of a set operation, unless the distinct keys have more.
+/// How many members repeated keys may add to the input of a set operation, unless the distinct keys have
+/// more.
 const REPEATED_MEMBERS_MAX: usize = 4 << 20;
-/// What each element of a replaced collection counts for, besides its bytes.
+/// The memory overhead that is counted for each element of a replaced collection, in addition to its bytes.
 const STORED_ELEMENT_BYTES: usize = 128;
 
-/// Commands that draw elements.
+/// Commands that pick random elements.
 const RANDOM_COMMANDS: [&str; 3] = ["srandmember", "hrandfield", "zrandmember"];
 
 impl From<CollectionError> for CommandError {
@@ -38,7 +40,7 @@ impl From<CollectionError> for CommandError {
     }
 }
 
-/// A command on one key.
+/// Runs a command on a single key.
 pub async fn run(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
     let argv: Vec<&[u8]> = args.from(2).collect();
@@ -50,7 +52,8 @@ pub async fn run(cx: &CommandContext, args: &Arguments) -> CommandResult {
 pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     let record =
         match cx.read_elements(cx.db(), key, ReadMode::Record, || named_element_ids(name, args)).await {
-            // The leader would draw the same for a whole millisecond.
+            // The primary's random seed changes only once per millisecond, so it would repeat its picks. Read
+            // the whole collection instead.
             Err(CommandError::Cluster(Failure::LargeCollection))
                 if RANDOM_COMMANDS.iter().any(|random| is(name, random)) =>
             {
@@ -64,7 +67,7 @@ pub async fn read(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) 
     read_in(&record, cx.now(), name, args).map(reply)
 }
 
-/// What the command `name`, which only reads, finds in `record`.
+/// Runs the read-only command `name` on `record`.
 pub fn read_in(
     record: &Record,
     now: UnixMillis,
@@ -74,7 +77,7 @@ pub fn read_in(
     run_on(&mut collection_of(record, now), name, args)
 }
 
-/// What the command `name` answers that only reads.
+/// Runs the read-only command `name` on `collection`.
 fn run_on(
     collection: &mut KeyWriteSet,
     name: &[u8],
@@ -83,7 +86,8 @@ fn run_on(
     Ok((find(name).ok_or(CommandError::SYNTAX)?.run)(collection, args)?)
 }
 
-/// The collection is large, and not at hand: its leader runs the command, and waits for it.
+/// Runs a read-only command on the key's primary, for a large collection that is not in memory. The primary
+/// waits until the collection is loaded.
 async fn read_on_primary(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     let commands = command(name, args);
     let cx = cx.without_receipts();
@@ -93,24 +97,24 @@ async fn read_on_primary(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&
     .map(reply)
 }
 
-/// What `key` has.
+/// Reads the collection at `key`.
 pub async fn read_collection(cx: &CommandContext, key: &[u8]) -> Result<KeyWriteSet, CommandError> {
     Ok(collection_of(&cx.read(cx.db(), key).await?, cx.now()))
 }
 
-/// What `record` has `now`.
+/// The collection in `record` at the time `now`, for read-only use.
 pub fn collection_of(record: &Record, now: UnixMillis) -> KeyWriteSet {
     // Nothing is written, so the writer id need not be unique. It only seeds the commands that pick random
     // elements.
     rmw::write_set(record, now, rand::random())
 }
 
-/// Has the leader of `key` run the command `name`.
+/// Runs the command `name` on the primary of `key`.
 pub async fn write(cx: &CommandContext, key: &[u8], name: &[u8], args: &[&[u8]]) -> CommandResult {
     run_at(cx, cx.db(), key, name, args).await.map(reply)
 }
 
-/// Has the leader of `key` in database `db` run the command `name`.
+/// Runs the command `name` on the primary of `key` in database `db`.
 pub async fn run_at(
     cx: &CommandContext,
     db: u8,
@@ -122,20 +126,20 @@ pub async fn run_at(
     single_result(cx.rmw(db, key, &Rmw::Collection { commands: &commands }).await?)
 }
 
-/// A single command as its leader gets it.
+/// Encodes a single command for the primary.
 fn command(name: &[u8], args: &[&[u8]]) -> Vec<u8> {
     let mut command = Vec::new();
     put_command(&mut command, name, args.iter().copied());
     command
 }
 
-/// What its leader has answered to it.
+/// Extracts the result of a single command from the primary's reply.
 pub fn single_result(reply: RmwReply) -> Result<CollectionReply, CommandError> {
     let RmwReply::Replies(results) = reply else { return Err(CommandError::SYNTAX) };
     Ok(results.into_iter().next().ok_or(CommandError::SYNTAX)??)
 }
 
-/// The reply that says `result`.
+/// Converts `result` into a RESP reply.
 pub fn reply(result: CollectionReply) -> Reply {
     let convert_all = |items: Vec<CollectionReply>| items.into_iter().map(reply).collect::<Vec<Reply>>();
     match result {
@@ -159,7 +163,8 @@ fn pairs(items: Vec<CollectionReply>) -> Vec<(Reply, Reply)> {
     pairs
 }
 
-/// A command that reads several keys, and may put what comes out in the place of another.
+/// Runs a command that reads several keys and may store its result in a destination key, such as
+/// `SUNIONSTORE`.
 pub async fn combine(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let command = find_multi_key(args.get(0)).ok_or(CommandError::SYNTAX)?;
     let argv: Vec<&[u8]> = args.from(1).collect();
@@ -196,7 +201,8 @@ fn check_repeated_sources(records: &Records) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Puts `stored` in the place of whatever the key `to` has. With `is_new` only if there is nothing: `false` if there is.
+/// Replaces the value of the key `to` with `collection`. With `only_if_absent`, leaves an existing key
+/// unchanged and returns `false`.
 pub async fn replace(
     cx: &CommandContext,
     to: (u8, &[u8]),
@@ -208,7 +214,7 @@ pub async fn replace(
         cx.rmw(to.0, to.1, &Rmw::Delete).await?;
         return Ok(true);
     }
-    // The primary checks the name as well, but a string at the key would have been deleted by then.
+    // The primary also checks these limits, but by then a string at the key would already have been deleted.
     limits::check_collection(to.1, stored.elements.len()).map_err(|error| over_limit(cx, error.into()))?;
     let footprint = Footprint::default();
     footprint.add_value(cx, stored.elements.iter().map(|(name, value)| name.len() + value.len()).sum())?;
@@ -217,7 +223,7 @@ pub async fn replace(
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let replaced = run_at(cx, to.0, to.1, b"gyre.replace", &args).await;
     let replaced = match replaced {
-        // A string gives way first.
+        // The key holds a string, which must be deleted first.
         Err(CommandError::WRONG_TYPE) => {
             cx.rmw(to.0, to.1, &Rmw::Delete).await?;
             run_at(cx, to.0, to.1, b"gyre.replace", &args).await?
@@ -227,7 +233,7 @@ pub async fn replace(
     Ok(replaced == CollectionReply::Ok)
 }
 
-/// The elements of `record`, as [`replace`] takes them.
+/// The elements of `record`, in the form that [`replace`] takes.
 pub fn contents(record: &Record, kind: ElementKind) -> NewCollection {
     if kind == ElementKind::Stream {
         let both = [ElementKind::Stream, ElementKind::StreamEntry].into_iter();
@@ -278,7 +284,8 @@ async fn move_element(
     let CollectionReply::Bytes(element) = run_on(source, b"lindex", &[first])? else {
         return Ok(Reply::Null);
     };
-    // It is pushed first: a list that has no other element would be gone for a moment, and its expiry with it.
+    // Push before popping. Otherwise, rotating a list of one element would briefly delete the key, and lose
+    // its expiry.
     write(cx, to, if to_end == End::Left { b"lpush" } else { b"rpush" }, &[&element]).await?;
     write(cx, from, pop, &[]).await?;
     Ok(Reply::Bulk(element))

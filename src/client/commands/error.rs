@@ -1,4 +1,4 @@
-//! Why a command failed, and the one place where that becomes RESP error text.
+//! The error type of commands, and its conversion into a RESP error reply.
 
 use std::borrow::Cow;
 
@@ -9,11 +9,11 @@ use gyre_protocol::Reply;
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CommandError {
-    /// A text for the client, error code included, such as `ERR syntax error`.
+    /// A message for the client, including its error code, such as `ERR syntax error`.
     Text(Cow<'static, str>),
-    /// A read-modify-write was refused by what it read.
+    /// A read-modify-write could not be applied to the key's current value.
     Rmw(RmwError),
-    /// The cluster could not do it.
+    /// The cluster could not complete the operation, for example because too few replicas responded.
     Cluster(Failure),
 }
 
@@ -24,7 +24,7 @@ impl CommandError {
     pub const NOT_AN_INTEGER: CommandError =
         CommandError::Text(Cow::Borrowed("ERR value is not an integer or out of range"));
 
-    /// The command is one for keys of another type.
+    /// The key holds a type that the command does not support.
     pub const WRONG_TYPE: CommandError = CommandError::Rmw(RmwError::WrongType);
 
     pub const fn text(text: &'static str) -> CommandError {

@@ -1,4 +1,4 @@
-//! Expiry times of keys: EXPIRE, TTL, PERSIST and their kin.
+//! Key expiry: EXPIRE, TTL, PERSIST and their variants.
 
 use gyre_cluster::rmw::Rmw;
 use gyre_protocol::Reply;
@@ -21,7 +21,7 @@ pub enum ExpiryFormat {
     AtMillis,
 }
 
-/// `EXPIRE key time [NX|XX|GT|LT]`, and in other units.
+/// `EXPIRE key time [NX|XX|GT|LT]`, `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`.
 pub async fn expire(
     cx: &CommandContext,
     args: &Arguments,
@@ -32,7 +32,7 @@ pub async fn expire(
     rmw(cx, args.get(1), Rmw::Expire { at, condition }).await
 }
 
-/// `TTL key`, and in other units: -2 if the key does not exist, -1 if it does not expire.
+/// `TTL key`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME`: -2 if the key does not exist, -1 if it does not expire.
 pub async fn ttl(cx: &CommandContext, args: &Arguments, format: ExpiryFormat) -> CommandResult {
     let record = cx.read_versions(cx.db(), args.get(1)).await?;
     Ok(Reply::Integer(expiry_number(&record, cx.now(), format)))

@@ -1,4 +1,4 @@
-//! What the tests of immediate commands start from.
+//! Fixtures for the tests of immediate commands.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::client::settings::SessionSettings;
 use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 
-/// A request, its words separated by spaces.
+/// Splits `line` at whitespace into the arguments of a request.
 pub fn args(line: &str) -> OwnedArgs {
     line.split_whitespace().collect()
 }
@@ -22,11 +22,11 @@ pub fn args(line: &str) -> OwnedArgs {
 pub fn text(result: CommandResult) -> String {
     match result {
         Err(CommandError::Text(text)) => text.into_owned(),
-        other => panic!("not an error text: {other:?}"),
+        other => panic!("not a text error: {other:?}"),
     }
 }
 
-/// The settings of a fresh, authenticated connection with id 7 at QUORUM.
+/// The settings of a fresh, authenticated connection with ID 7 at QUORUM.
 pub fn settings() -> SessionSettings {
     let levels = (Consistency::Quorum, Consistency::Quorum).into();
     SessionSettings {
@@ -36,7 +36,8 @@ pub fn settings() -> SessionSettings {
     }
 }
 
-/// Lists a connection from 10.0.0.1 and `port` to 10.0.0.2:6379, accepted after a second on descriptor 8.
+/// Registers a connection from 10.0.0.1:`port` to 10.0.0.2:6379, with file descriptor 8, that was accepted at
+/// a monotonic time of one second.
 pub fn connect(clients: &ClientRegistry, settings: SessionSettings, port: u16) -> Arc<ClientEntry> {
     let accepted = AcceptedConnection {
         address: ([10, 0, 0, 1], port).into(),

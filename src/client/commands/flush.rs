@@ -1,4 +1,4 @@
-//! `DBSIZE`, `FLUSHDB`, `FLUSHALL`: a database as a whole.
+//! Commands on whole databases: `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
 
 use gyre_cluster::topology::Databases;
 use gyre_protocol::Reply;

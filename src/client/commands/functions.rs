@@ -1,4 +1,4 @@
-//! `FCALL`, `FUNCTION …`.
+//! `FCALL` and the `FUNCTION` subcommands.
 
 use gyre_cluster::rmw::Rmw;
 use gyre_collections::glob;
@@ -38,7 +38,7 @@ pub async fn fcall(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(scripts::run(cx, ScriptCode::Function { library, name }, keys, arguments, writes_nothing).await)
 }
 
-/// `FUNCTION LOAD [REPLACE] code`: the name of the library.
+/// `FUNCTION LOAD [REPLACE] code`: returns the name of the library.
 pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options: Vec<&[u8]> = args.from(2).take(args.len() - 3).collect();
     if let Some(unknown) = options.iter().find(|option| !is(option, "replace")) {
@@ -49,7 +49,7 @@ pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::text(name))
 }
 
-/// Keeps the library that `code` is. Answers its name.
+/// Validates and stores the library with the source `code`, and returns its name.
 async fn store_library(cx: &CommandContext, code: &[u8], is_replacing: bool) -> Result<String, CommandError> {
     let library =
         shebang::library(code).map_err(|error| CommandError::Text(format!("ERR {error}").into()))?;
@@ -132,7 +132,7 @@ fn library_reply(library: &LoadedLibrary, with_code: bool) -> Reply {
     Reply::map(fields.into_iter().chain(code))
 }
 
-/// `FUNCTION STATS`. `running_script` is the script or function that has run longest, on whichever node.
+/// `FUNCTION STATS`. `running_script` is the longest-running script or function on any node.
 pub async fn stats(cx: &CommandContext) -> CommandResult {
     let replies = ScriptRequest::Longest.broadcast(cx).await;
     let longest = replies.iter().filter_map(|reply| reply.split_first_chunk()).max();

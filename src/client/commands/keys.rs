@@ -21,7 +21,7 @@ pub async fn del(cx: &CommandContext, args: &Arguments) -> CommandResult {
     sum(keys, |key| rmw_count(cx, key, Rmw::Delete)).await.map(Reply::Integer)
 }
 
-/// `EXISTS key …`, `TOUCH key …`: how many of the keys exist, each counted as often as it is named.
+/// `EXISTS key …`, `TOUCH key …`: how many of the keys exist. A key that is named twice counts twice.
 pub async fn count_existing(cx: &CommandContext, args: &Arguments) -> CommandResult {
     sum(args.from(1), async |key| exists(cx, key).await.map(i64::from)).await.map(Reply::Integer)
 }
@@ -83,7 +83,7 @@ pub async fn copy(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Integer(i64::from(is_copied)))
 }
 
-/// Writes what `record` holds, with its form and its expiry, to another key.
+/// Writes the value in `record` to the key `to`, with the same encoding and expiry.
 async fn write_as(
     cx: &CommandContext,
     record: &Record,
@@ -119,18 +119,18 @@ async fn write_as(
 /// A key and its database.
 type DbKey<'a> = (u8, &'a [u8]);
 
-/// How a transfer ended.
+/// The outcome of copying or moving a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Transfer {
-    /// The value, with its expiry, is at the destination, and no longer at the source.
+    /// The value and its expiry were written to the destination.
     Done,
-    /// There was nothing at the source.
+    /// The source does not exist.
     NoSource,
-    /// There was something at the destination already.
+    /// The destination already exists, and was left unchanged.
     Occupied,
 }
 
-/// Copies a key to another place, and deletes the source.
+/// Copies the key `from` to `to`, and deletes `from` if that succeeds.
 async fn transfer(
     cx: &CommandContext,
     from: DbKey<'_>,

@@ -1,4 +1,5 @@
-//! `LATENCY …`: the spikes that the latency monitor has seen, and latency histograms by command.
+//! The `LATENCY` subcommands: the spikes that the latency monitor has recorded, and latency histograms by
+//! command.
 
 use gyre_protocol::{Args, Reply};
 
@@ -8,11 +9,12 @@ use crate::client::metrics::CommandStats;
 use crate::client::metrics::latency::{LatencyMonitor, Spike};
 use crate::config::Config;
 
-/// Columns of a graph: the latest spikes.
+/// The width of a graph. Each column shows one of the latest spikes.
 const GRAPH_COLUMNS: usize = 80;
 const GRAPH_ROWS: u64 = 4;
 
-/// `LATENCY LATEST`: event, time, latest and worst milliseconds.
+/// `LATENCY LATEST`: for each event, its name, the time and duration of its latest spike, and its longest
+/// duration. Durations are in milliseconds.
 pub fn latest(monitor: &LatencyMonitor) -> Reply {
     let event = |(name, spike, worst): (&'static str, Spike, u64)| {
         Reply::Array(vec![
@@ -25,13 +27,13 @@ pub fn latest(monitor: &LatencyMonitor) -> Reply {
     Reply::Array(monitor.latest().into_iter().map(event).collect())
 }
 
-/// `LATENCY HISTORY event`: time and milliseconds of each spike.
+/// `LATENCY HISTORY event`: the time of each spike, and its duration in milliseconds.
 pub fn history(monitor: &LatencyMonitor, args: Args<'_>) -> Reply {
     let spike = |spike: Spike| Reply::Array(vec![number(spike.unix_seconds), number(spike.duration_ms)]);
     Reply::Array(monitor.history(args.arg(2)).into_iter().map(spike).collect())
 }
 
-/// `LATENCY RESET [event …]`: how many events were forgotten.
+/// `LATENCY RESET [event …]`: returns the number of events that were cleared.
 pub fn reset(monitor: &LatencyMonitor, args: Args<'_>) -> Reply {
     let names: Vec<&[u8]> = args.from(2).into_iter().collect();
     Reply::count(monitor.reset(&names))
@@ -56,7 +58,7 @@ pub fn graph(monitor: &LatencyMonitor, args: Args<'_>) -> CommandResult {
     Ok(Reply::verbatim(heading + &columns(&millis, *high)))
 }
 
-/// `LATENCY HISTOGRAM [command …]`: calls, and how many took at most 1, 2, 4, … microseconds.
+/// `LATENCY HISTOGRAM [command …]`: the number of calls, and how many took at most 1, 2, 4, … microseconds.
 pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
     let names = args.from(2);
     let is_wanted = |command: &CommandStats| {
@@ -75,7 +77,8 @@ pub fn histogram(commands: &[CommandStats], args: Args<'_>) -> Reply {
     Reply::Map(commands.iter().filter(|command| is_wanted(command)).map(entry).collect())
 }
 
-/// Columns of `#`, as high as their share of `high`, at least one row.
+/// Draws a column of `#` for each value, scaled so that `high` fills all rows. Every column is at least one
+/// row high.
 fn columns(millis: &[u64], high: u64) -> String {
     let height = |value: u64| (value * GRAPH_ROWS).div_ceil(high.max(1)).max(1);
     let row = |row: u64| -> String {

@@ -15,10 +15,10 @@ const LENGTH_AND_INDEXES: CommandError =
 const TOO_LARGE: CommandError =
     CommandError::text("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
 
-/// From this many steps on (about a tenth of a millisecond) the work leaves the network thread.
+/// A computation of more steps than this (about 0.1 ms) runs on a blocking thread instead of the worker.
 const STEPS_INLINE_MAX: u64 = 100_000;
 
-/// What is to be answered.
+/// The options of `LCS`, which select the form of the reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct LcsOptions {
     length: bool,

@@ -1,6 +1,7 @@
-//! The functions that run commands, by what they are about. Rows of the command table name them.
+//! The command handlers, grouped by topic. The entries of the command table refer to them.
 //!
-//! Those that answer at once take what they need of an [`ImmediateContext`]; all others are `async` functions over a [`CommandContext`].
+//! Immediate commands reply without waiting, and take an [`ImmediateContext`] or the parts of it that they
+//! need. All other handlers are `async` functions that take a [`CommandContext`].
 
 pub mod acl;
 pub mod args;
@@ -56,9 +57,9 @@ pub use context::{CommandContext, ImmediateContext};
 pub use error::CommandError;
 pub use gyre_protocol::OwnedArgs as Arguments;
 
-/// What a command answers: a reply, or an error that [`error`] turns into RESP text.
+/// The result of a command: a reply, or an error that [`error`] converts into a RESP error.
 pub type CommandResult = Result<gyre_protocol::Reply, CommandError>;
 
-/// The version of Redis that drivers switch features on by. Commands, replies and errors are those of 7.2; redis-py has its client-side cache
-/// from 7.4 on.
+/// The Redis version that Gyre reports, which drivers use to enable features. Commands, replies and errors
+/// follow 7.2, but redis-py enables its client-side cache only for 7.4 and later.
 pub const REDIS_VERSION: &str = "7.4.0";

@@ -1,6 +1,6 @@
-//! String commands on several keys, wherever these are: MGET, MSET, MSETNX.
+//! String commands on several keys, which may be on different nodes: MGET, MSET, MSETNX.
 //!
-//! MGET takes each key by itself. The others are transactions.
+//! MGET reads each key independently. The other two are transactions.
 
 use gyre_protocol::Reply;
 use gyre_storage::{KeyRef, ValueView};
@@ -16,7 +16,7 @@ pub async fn mget(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let footprint = Footprint::default();
     let (records, now) = (Records::read(cx, args.from(1), &footprint).await?, cx.now());
     records.iter().try_for_each(|record| footprint.add_value(cx, string_len(record, now)))?;
-    // A collection is answered like a key that is not there.
+    // A key that holds a collection yields null, like a missing key.
     let texts = records.iter().map(|record| record.view(now).and_then(ValueView::text));
     Ok(Reply::Array(texts.map(|text| text.map_or(Reply::Null, Reply::bulk)).collect()))
 }
@@ -51,7 +51,7 @@ fn pairs(
     if args.len().is_multiple_of(2) { Err(wrong_arity) } else { Ok(pairs) }
 }
 
-/// In their order: of a key that occurs twice the last value counts.
+/// Writes `pairs` in order, so the last value wins if a key occurs twice.
 async fn set_all(
     cx: &CommandContext,
     pairs: impl Iterator<Item = Pair<'_>> + Clone,

@@ -1,4 +1,4 @@
-//! What is known about a key's value besides the value: OBJECT and MEMORY USAGE.
+//! Metadata about a key's value: OBJECT and MEMORY USAGE.
 
 use gyre_protocol::Reply;
 use gyre_storage::{
@@ -17,13 +17,13 @@ const NO_FREQUENCIES: CommandError = CommandError::text(
 /// Memory that a cached key takes besides its record and its name: the cache's entry and two allocations.
 const ENTRY_BYTES: usize = 64;
 
-/// The most that a list has in one piece.
+/// The largest list that Redis stores as a single listpack, in bytes.
 const LIST_PACK_BYTES: usize = 8 << 10;
 
-/// What OBJECT asks for.
+/// A subcommand of OBJECT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ObjectSubcommand {
-    /// `ENCODING`: how Redis would hold the value.
+    /// `ENCODING`: the encoding that Redis would use for the value.
     Encoding,
     /// `FREQ`: not tracked.
     Frequency,
@@ -49,7 +49,7 @@ pub async fn object(cx: &CommandContext, args: &Arguments, subcommand: ObjectSub
     })
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: about the bytes that one replica's cache needs for the key.
+/// `MEMORY USAGE key [SAMPLES count]`: the approximate size of the key in one replica's row cache, in bytes.
 pub async fn memory_usage(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let mut options = args.from(3);
     while let Some(option) = options.next() {
@@ -73,7 +73,7 @@ fn encoding(value: &[u8], form: Option<StringEncoding>) -> &'static str {
     }
 }
 
-/// How Redis would hold these elements, by the defaults of its `-max-listpack-` settings.
+/// The encoding that Redis would use for these elements, with its default `*-max-listpack-*` settings.
 fn collection_encoding(elements: &Elements) -> &'static str {
     let Some(kind) = elements.kind() else { return "" };
     let longest = |element: &Element| element.name().len().max(element.value().len());

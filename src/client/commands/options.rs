@@ -1,4 +1,5 @@
-//! Arguments of the string and key commands, read as Redis 7.2 reads them and refused in its words.
+//! Parsers for the arguments of the string and key commands. They accept the same syntax as Redis 7.2, and
+//! return the same errors.
 
 use gyre_cluster::rmw::ExpireCondition;
 pub use gyre_cluster::rmw::{ExpiryChange, SetCondition};
@@ -20,7 +21,7 @@ const BAD_NUMBER: CommandError =
 const BAD_DATABASE: CommandError = CommandError::text("ERR DB index is out of range");
 const BAD_CURSOR: CommandError = CommandError::text("ERR invalid cursor");
 
-/// What stands behind `SET key value`.
+/// The options that follow `SET key value`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetOptions {
     /// `NX`, `XX`.
@@ -30,12 +31,12 @@ pub struct SetOptions {
     pub get: bool,
 }
 
-/// How an expiry time is written.
+/// The unit and the origin of an expiry argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeUnit {
-    /// In seconds, else in milliseconds.
+    /// Whether the time is in seconds rather than milliseconds.
     pub seconds: bool,
-    /// Counted from now, else from the Unix epoch.
+    /// Whether the time counts from now rather than from the Unix epoch.
     pub relative: bool,
 }
 
@@ -61,12 +62,12 @@ impl TimeUnit {
     }
 }
 
-/// An integer of 64 bits in its canonical form.
+/// Parses a 64-bit integer in canonical decimal form.
 pub fn integer(argument: &[u8]) -> Result<i64, CommandError> {
     parse_integer(argument).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
-/// The options of SET, which begin behind the value.
+/// Parses the options of SET, which follow the value.
 pub fn parse_set<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
@@ -92,7 +93,7 @@ pub fn parse_set<'a>(
     Ok(out)
 }
 
-/// The options of GETEX, which begin behind the key. Without options the expiry stays.
+/// Parses the options of GETEX, which follow the key. Without options, the expiry is unchanged.
 pub fn parse_getex<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
@@ -113,7 +114,7 @@ pub fn parse_getex<'a>(
     }
 }
 
-/// An expiry alone, of a `command` that has no other options.
+/// Parses the options of a `command` whose only option is an expiry.
 pub fn parse_expiry_only<'a>(
     mut options: impl Iterator<Item = &'a [u8]>,
     now: UnixMillis,
@@ -127,7 +128,8 @@ pub fn parse_expiry_only<'a>(
     time.map(|(unit, argument)| parse_expiry(argument, unit, now, command)).transpose()
 }
 
-/// An expiry option with its argument. Another unit may not have come before; the same one may, and is replaced.
+/// Pairs an expiry option with its argument. It may replace an earlier option (`before`) with the same unit,
+/// but a different unit is a syntax error.
 fn expiry_option<'a>(
     before: Option<(TimeUnit, &'a [u8])>,
     unit: TimeUnit,
@@ -140,7 +142,8 @@ fn expiry_option<'a>(
     }
 }
 
-/// The expiry time of SET, SETEX, PSETEX and GETEX: positive as written, and within 63 bits of milliseconds.
+/// Parses the expiry time of SET, SETEX, PSETEX and GETEX. The argument must be positive, and the resulting
+/// time in milliseconds must fit in an `i64`.
 pub fn parse_expiry(
     argument: &[u8],
     unit: TimeUnit,
@@ -155,8 +158,8 @@ pub fn parse_expiry(
     u64::try_from(at).map(UnixMillis).map_err(|_| invalid_expire_time(command))
 }
 
-/// The time and the condition of EXPIRE and its kin, whose `options` begin behind the time. A time before the epoch
-/// becomes the epoch: both have passed.
+/// Parses the time and the condition of EXPIRE and its variants. A time before the Unix epoch is clamped to
+/// the epoch, which is equivalent because both are in the past.
 pub fn parse_expire<'a>(
     time: &[u8],
     options: impl Iterator<Item = &'a [u8]>,
@@ -195,7 +198,7 @@ fn parse_expire_condition<'a>(
     }
 }
 
-/// `time_value` in milliseconds since the epoch; `None` if that leaves 64 bits.
+/// Converts `time_value` to milliseconds since the Unix epoch; `None` on overflow.
 fn absolute(time_value: i64, unit: TimeUnit, now: UnixMillis) -> Option<i64> {
     let millis = if unit.seconds { time_value.checked_mul(1_000)? } else { time_value };
     let start = if unit.relative { i64::try_from(now.0).ok()? } else { 0 };
@@ -215,7 +218,7 @@ pub fn parse_offset(argument: &[u8]) -> Result<u64, CommandError> {
     u64::try_from(integer(argument)?).map_err(|_| BAD_OFFSET)
 }
 
-/// The offset of SETBIT and GETBIT, in bits, in a string of at most `bytes_max`.
+/// The offset of SETBIT and GETBIT, in bits. It must lie within a string of `bytes_max` bytes.
 pub fn parse_bit_offset(argument: &[u8], bytes_max: u64) -> Result<u64, CommandError> {
     let offset =
         parse_integer(argument).and_then(|offset| u64::try_from(offset).ok()).ok_or(BAD_BIT_OFFSET)?;
@@ -231,17 +234,17 @@ pub fn parse_bit(argument: &[u8]) -> Result<bool, CommandError> {
     }
 }
 
-/// The database number of SELECT, COPY and MOVE, of which there are `databases`.
+/// The database number of SELECT, COPY and MOVE. It must be less than `databases`.
 pub fn parse_database(argument: &[u8], databases: usize) -> Result<u8, CommandError> {
     let index = i32::try_from(integer(argument)?).map_err(|_| BAD_NUMBER)?;
     let known = usize::try_from(index).is_ok_and(|index| index < databases);
     u8::try_from(index).ok().filter(|_| known).ok_or(BAD_DATABASE)
 }
 
-/// What stands behind `COPY source destination`.
+/// The options that follow `COPY source destination`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyOptions {
-    /// `DB`: the destination's database, where it is another.
+    /// `DB`: the destination's database, if one is given.
     pub db: Option<u8>,
     pub replace: bool,
 }
@@ -265,20 +268,20 @@ pub fn parse_copy<'a>(
     Ok(out)
 }
 
-/// What stands behind `SCAN cursor`.
+/// The options that follow `SCAN cursor`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanOptions<'a> {
-    /// `MATCH`: every key without it.
+    /// `MATCH`. `None` matches every key.
     pub pattern: Option<&'a [u8]>,
-    /// `COUNT`: about how many keys to look at.
+    /// `COUNT`: the approximate number of keys to examine.
     pub count: usize,
-    /// `TYPE`: every type without it.
+    /// `TYPE`. `None` matches every type.
     pub type_name: Option<&'a [u8]>,
 }
 
-/// The cursor of SCAN: an unsigned integer, read like C's `strtoul`, so that nothing is 0 and -1 is the greatest.
+/// Parses the cursor of SCAN like C's `strtoul`: an empty string is 0, and -1 is `u64::MAX`.
 pub fn parse_cursor(argument: &[u8]) -> Result<u64, CommandError> {
-    // Redis reads a C string.
+    // Redis parses a C string, which ends at the first NUL.
     let (negative, digits) = match argument.split(|byte| *byte == 0).next().unwrap_or_default() {
         [] => return Ok(0),
         [b'-', digits @ ..] => (true, digits),

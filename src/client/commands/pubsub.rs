@@ -1,4 +1,4 @@
-//! `SUBSCRIBE`, `PUBLISH`, `PUBSUB` and their kind.
+//! Pub/sub commands: `SUBSCRIBE`, `PUBLISH`, `PUBSUB` and their variants.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -26,7 +26,7 @@ pub async fn subscribe(cx: &CommandContext, args: &Arguments, kind: Subscription
     update_subscriptions(cx, kind, true, &args.from(1).collect::<Vec<_>>()).await
 }
 
-/// `UNSUBSCRIBE`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`: without a name, from all of the kind.
+/// `UNSUBSCRIBE`, `PUNSUBSCRIBE`, `SUNSUBSCRIBE`. Without arguments, cancels all subscriptions of `kind`.
 pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
     if args.len() > 1 {
         return update_subscriptions(cx, kind, false, &args.from(1).collect::<Vec<_>>()).await;
@@ -35,8 +35,8 @@ pub async fn unsubscribe(cx: &CommandContext, args: &Arguments, kind: Subscripti
     update_subscriptions(cx, kind, false, &all.iter().map(|name| &**name).collect::<Vec<_>>()).await
 }
 
-/// Has the client listen to `names`, or no longer. Answers one reply for each of them, and one if there is none, once all nodes know that
-/// must.
+/// Subscribes the client to `names`, or unsubscribes it, and waits until all affected nodes have confirmed
+/// the change. Returns one reply per name, or a single reply if `names` is empty.
 async fn update_subscriptions(
     cx: &CommandContext,
     kind: SubscriptionKind,
@@ -86,13 +86,14 @@ async fn update_subscriptions(
     Ok(Reply::Multiple(replies))
 }
 
-/// How many subscriptions a client is told that it has: channels and patterns count together.
+/// The subscription count that is reported to the client. Channels and patterns count together, and shard
+/// channels separately.
 fn count(settings: &SessionSettings, kind: SubscriptionKind) -> usize {
     let ByKind { channels, patterns, shards } = settings.subscriptions;
     if kind == SubscriptionKind::Shard { shards } else { channels + patterns }
 }
 
-/// `PUBLISH channel message`, `SPUBLISH shardchannel message`: how many clients there are to get it.
+/// `PUBLISH channel message`, `SPUBLISH shardchannel message`: returns the number of subscribers.
 pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
     if let Some(transaction) = cx.transaction() {
         transaction.queue_message(cx, kind, args.get(1), args.get(2));
@@ -102,7 +103,8 @@ pub async fn publish(cx: &CommandContext, args: &Arguments, kind: SubscriptionKi
     Ok(number(clients))
 }
 
-/// `PUBLISH` without a task, if this node is a replica of the channel and there is no backpressure.
+/// The fast path of `PUBLISH`, which needs no task. It applies if this node is a replica of the channel and
+/// there is no backpressure.
 pub fn publish_now(
     FastPathRequest { session, command, args, tick }: FastPathRequest<'_, '_>,
     kind: SubscriptionKind,
@@ -127,7 +129,8 @@ pub async fn channels(cx: &CommandContext, args: &Arguments, kind: SubscriptionK
     Ok(Reply::Array(names.into_iter().map(Reply::Bulk).collect()))
 }
 
-/// `PUBSUB NUMSUB [channel …]`, `PUBSUB SHARDNUMSUB [shardchannel …]`: names and numbers in turn.
+/// `PUBSUB NUMSUB [channel …]`, `PUBSUB SHARDNUMSUB [shardchannel …]`: each name, followed by its number of
+/// subscribers.
 pub async fn numsub(cx: &CommandContext, args: &Arguments, kind: SubscriptionKind) -> CommandResult {
     let counted = gather(args.from(2), |name| async move {
         let clients = channels::count(cx.worker(), cx.shared(), kind, name).await;

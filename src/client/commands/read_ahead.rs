@@ -12,28 +12,29 @@ use gyre_cluster::level::Level;
 use gyre_storage::{KeyRef, KeysPage, LiveKey};
 use parking_lot::Mutex;
 
-/// How many keys a scan reads at least.
+/// The minimum number of keys that a scan requests at a time.
 pub const READ_AHEAD_KEYS: usize = 1_000;
-/// For how many scans something is kept.
+/// The maximum number of cached remainders.
 const REMAINDERS_MAX: usize = 32;
-/// What takes more than this is not kept.
+/// Larger remainders are not cached.
 const REMAINDER_BYTES_MAX: usize = 1 << 20;
-/// Bits of a cursor that are the position prefix to go on from. The name of what is kept stands above them: 21 bits, so that
-/// languages whose numbers are floating can hold it.
+/// The low bits of a cursor, which hold the ring position prefix at which the scan resumes. The next 21 bits
+/// identify the cached remainder. That makes 53 bits in total, so languages whose numbers are doubles can
+/// represent a cursor exactly.
 const POSITION_BITS: u32 = 32;
 const REMAINDER_IDS: u64 = 1 << 21;
 
-/// What a page is of.
+/// The parameters of a scan. A cached remainder serves only scans with the same parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanSpec {
     pub db: u8,
-    /// Where the scan ends.
+    /// The ring position prefix at which the scan ends.
     pub end: u64,
-    /// At which level it reads.
+    /// The consistency level of its reads.
     pub level: Level,
 }
 
-/// The rest of a page.
+/// The keys of a page that have been read but not yet returned.
 struct Remainder {
     cursor: u64,
     scan: ScanSpec,
@@ -41,18 +42,18 @@ struct Remainder {
     next: Option<u64>,
 }
 
-/// What was read ahead on this node.
+/// The remainders that are cached on this node, the newest first.
 #[derive(Default)]
 pub struct ReadAheadCache(Mutex<VecDeque<Remainder>>);
 
-/// The position prefix to go on from.
+/// The ring position prefix at which the scan with `cursor` resumes.
 pub fn position_of(cursor: u64) -> u64 {
     cursor & ((1 << POSITION_BITS) - 1)
 }
 
 impl ReadAheadCache {
-    /// The next `keys_max` keys, about, of the scan that has `cursor`, and its next cursor; 0 at the end. `None` if nothing is
-    /// kept for it.
+    /// Takes about `keys_max` keys from the remainder for `cursor`. Returns them with the next cursor, which
+    /// is 0 at the end of the scan, or returns `None` if no such remainder is cached.
     pub fn take(&self, scan: ScanSpec, cursor: u64, keys_max: usize) -> Option<(Vec<LiveKey>, u64)> {
         let remainder = {
             let mut all = self.0.lock();
@@ -62,7 +63,8 @@ impl ReadAheadCache {
         Some(self.split(scan, remainder.keys, remainder.next, keys_max))
     }
 
-    /// The first `keys_max` keys, about, of a page that was read, and the cursor that the rest is kept for.
+    /// Takes about `keys_max` keys from a newly read `page`, and caches the rest. Returns the keys and the
+    /// next cursor.
     pub fn split_page(&self, scan: ScanSpec, page: KeysPage, keys_max: usize) -> (Vec<LiveKey>, u64) {
         self.split(scan, page.keys.into(), page.next, keys_max)
     }
@@ -75,7 +77,7 @@ impl ReadAheadCache {
         keys_max: usize,
     ) -> (Vec<LiveKey>, u64) {
         let mut taken: Vec<LiveKey> = keys.drain(..keys_max.min(keys.len())).collect();
-        // A cursor is a position, so that keys of one position go together.
+        // A cursor cannot point between keys with the same position, so they are returned together.
         while let (Some(last), Some(following)) = (taken.last(), keys.front())
             && prefix_of(last) == prefix_of(following)
         {

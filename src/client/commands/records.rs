@@ -19,7 +19,7 @@ impl Records {
     /// Reads `keys` in the connection's database, and counts their records in `footprint`.
     ///
     /// # Errors
-    /// A read has failed, or the records do not fit in memory.
+    /// A read failed, or the records exceed the memory budget.
     pub async fn read<'a>(
         cx: &CommandContext,
         keys: impl Iterator<Item = &'a [u8]>,
@@ -35,7 +35,7 @@ impl Records {
         let indexes = keys.map(index_of).collect();
         let distinct = gather(names, async |key| {
             let record = cx.read(cx.db(), key).await?;
-            // A transaction counts its own read set.
+            // A transaction already counts the memory of its read set.
             if cx.transaction().is_none() {
                 footprint.add_read(cx, KeyRef::new(cx.db(), key), &record)?;
             }

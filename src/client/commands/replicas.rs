@@ -9,7 +9,8 @@ use gyre_storage::{KeyRef, Record, UnixMillis};
 use crate::client::commands::value::size_of;
 use crate::client::commands::{Arguments, CommandContext, CommandResult};
 
-/// `GYRE REPLICAS key`: a map for each replica, the primary first. Reads and repairs nothing else.
+/// `GYRE REPLICAS key`: a map for each replica, the primary first. It only reads, and triggers no read
+/// repair.
 pub async fn replicas(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(2);
     let states = cx.replicas(cx.db(), key).await?;
@@ -34,8 +35,8 @@ fn node_fields(id: NodeId, topology: Option<&Topology>, is_up: bool) -> [(&'stat
     [("id", Reply::text(id.to_string())), ("address", Reply::text(address)), ("up", Reply::Boolean(is_up))]
 }
 
-/// State, newest version, digest, bytes of the value, expiry in Unix milliseconds, counter cells, siblings; null where
-/// there is nothing to tell.
+/// The fields for one replica: its state, newest version, digest, value size in bytes, expiry in Unix
+/// milliseconds, and numbers of counter cells and siblings. Fields that do not apply are null.
 fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply); 7] {
     let names = ["state", "version", "digest", "bytes", "expires-at-ms", "counter-cells", "siblings"];
     let values = match state {
@@ -45,7 +46,8 @@ fn state_fields(state: &ReplicaState, now: UnixMillis) -> [(&'static str, Reply)
         }
         ReplicaState::Record(record) => [
             Reply::text(liveness(record, now)),
-            // In decimal milliseconds, counter, and the coordinator that stamped it: as the log writes versions.
+            // The same format as in the log: milliseconds, logical counter, and the ID of the coordinator
+            // that assigned the version.
             Reply::text(format!("{:?}", record.newest_version())),
             Reply::text(format!("{:016x}", record.digest())),
             if record.is_live(now) { Reply::count(size_of(record, now)) } else { NULL },
@@ -68,7 +70,7 @@ fn liveness(record: &Record, now: UnixMillis) -> &'static str {
     }
 }
 
-/// Whether every replica answered, and all with the same record.
+/// Whether all replicas responded with the same record.
 fn agree(states: &[(NodeId, ReplicaState)]) -> bool {
     let digest = |state: &ReplicaState| match state {
         ReplicaState::Record(record) => Some((record.is_absent(), record.digest())),
@@ -91,7 +93,7 @@ mod tests {
         ReplicaState::Record(Record::from_register(version, expiry.map(UnixMillis), value))
     }
 
-    /// The values of the map by name.
+    /// The values of the fields for `state`, in order.
     fn values(state: &ReplicaState) -> Vec<Reply> {
         state_fields(state, NOW).into_iter().map(|(_, value)| value).collect()
     }

@@ -1,8 +1,8 @@
-//! Going through the keys of the whole cluster: SCAN, KEYS, RANDOMKEY.
+//! Iteration over the keys of the whole cluster: SCAN, KEYS, RANDOMKEY.
 //!
-//! Keys are visited in ring order, and a cursor is a position on the ring, with the name of what was read [`read_ahead`]. Positions
-//! never change, so that a key which is there during the whole scan is returned, whatever else comes and goes and whichever
-//! nodes are asked.
+//! Keys are visited in ring order. A cursor consists of a ring position and the ID of the keys that
+//! [`read_ahead`] has cached. A key's position never changes, so a key that exists during the whole scan is
+//! always returned, regardless of other writes and of which nodes the client uses.
 
 use gyre_collections::glob;
 use gyre_protocol::Reply;
@@ -16,15 +16,15 @@ use crate::client::commands::value::{self, exists};
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
-/// Behind the last position prefix.
+/// One past the last ring position prefix.
 pub const RING_END: u64 = 1 << 32;
-/// Position prefixes in one slot.
+/// The number of position prefixes in one slot.
 const SLOT_WIDTH: u64 = 1 << 18;
-/// What a page of SCAN looks at, at most, whatever COUNT says.
+/// The maximum number of keys that one SCAN call examines, regardless of COUNT.
 const SCAN_KEYS_MAX: usize = 10_000;
-/// What KEYS asks for at a time.
+/// The number of keys that KEYS requests per page.
 const KEYS_PAGE: usize = 10_000;
-/// Among how many neighbours RANDOMKEY chooses.
+/// The number of adjacent keys from which RANDOMKEY picks one.
 const RANDOM_PAGE: usize = 32;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`.
@@ -79,7 +79,8 @@ pub async fn keys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Array(found))
 }
 
-/// `RANDOMKEY`: one of the first keys behind a random position. Nearly uniform, since keys are spread evenly.
+/// `RANDOMKEY`: one of the first keys after a random ring position. The choice is nearly uniform, because
+/// keys are spread evenly.
 pub async fn randomkey(cx: &CommandContext) -> CommandResult {
     let origin = rand::random_range(0..RING_END);
     let found = match random_of(cx, origin, RING_END).await? {
@@ -89,7 +90,7 @@ pub async fn randomkey(cx: &CommandContext) -> CommandResult {
     Ok(found.map_or(Reply::Null, Reply::Bulk))
 }
 
-/// One of the first keys in a range of positions.
+/// Picks one of the first keys in a range of positions at random.
 async fn random_of(cx: &CommandContext, start: u64, end: u64) -> Result<Option<Vec<u8>>, CommandError> {
     let mut from = (start < end).then_some(start);
     while let Some(start) = from {
@@ -102,19 +103,22 @@ async fn random_of(cx: &CommandContext, start: u64, end: u64) -> Result<Option<V
     Ok(None)
 }
 
-/// Where to go on after a page that began at `from`: always further on, and before `end`.
+/// The position at which to continue after a page that began at `from`. It is always after `from` and before
+/// `end`; `None` if the scan is complete.
 pub fn next_of(page: &KeysPage, from: u64, end: u64) -> Option<u64> {
     page.next.filter(|next| *next > from && *next < end)
 }
 
-/// The positions that keys matching `pattern` can have: one slot if the pattern spells a hash tag out, else all.
+/// The range of positions of the keys that can match `pattern`: one slot if the pattern has a literal hash
+/// tag, and otherwise the whole ring.
 fn range_of_pattern(pattern: &[u8]) -> (u64, u64) {
     let Some(slot) = fixed_tag(pattern).map(slot_of) else { return (0, RING_END) };
     let start = u64::from(slot) * SLOT_WIDTH;
     (start, start + SLOT_WIDTH)
 }
 
-/// The hash tag of every key that matches `pattern`, if that is certain: no special character before its end.
+/// The hash tag that all keys matching `pattern` share, if the pattern has no wildcard before the end of its
+/// tag.
 fn fixed_tag(pattern: &[u8]) -> Option<&[u8]> {
     let open = pattern.iter().position(|byte| *byte == b'{')?;
     let inside = pattern.get(open + 1..)?;

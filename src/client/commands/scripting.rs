@@ -1,4 +1,4 @@
-//! `EVAL` and its kin, `SCRIPT …`.
+//! `EVAL`, its variants, and the `SCRIPT` subcommands.
 
 use std::rc::Rc;
 
@@ -13,7 +13,7 @@ use crate::client::transaction_request::TransactionRequest;
 
 const NO_SCRIPT: CommandError = CommandError::text("NOSCRIPT No matching script. Please use EVAL.");
 
-/// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and both read-only.
+/// `EVAL script numkeys key … arg …`, `EVALSHA sha1 …`, and their read-only variants.
 pub async fn eval(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (is_sha, is_read_only) =
         (is_one_of(args, ["evalsha", "evalsha_ro"]), is_one_of(args, ["eval_ro", "evalsha_ro"]));
@@ -35,7 +35,7 @@ fn is_one_of(args: &Arguments, names: [&str; 2]) -> bool {
     names.iter().any(|name| is(args.get(0), name))
 }
 
-/// Does the command as a transaction of its own.
+/// Runs the command as a transaction of its own.
 pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
     let resp = cx.connection().map_or(Resp::Two, |connection| connection.session.borrow().settings.resp);
     Rc::new(TransactionRequest::of(cx, resp, args.clone())).submit(cx).await
@@ -43,7 +43,7 @@ pub async fn as_transaction(cx: &CommandContext, args: &Arguments) -> Reply {
 
 type ByteStrings = Vec<Vec<u8>>;
 
-/// What follows the script, or the name of a function: how many keys, the keys, and the arguments.
+/// Splits what follows the script or function name into keys and arguments, according to `numkeys`.
 pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings), CommandError> {
     let count = integer(args.get(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let count =
@@ -56,7 +56,7 @@ pub fn keys_and_arguments(args: &Arguments) -> Result<(ByteStrings, ByteStrings)
     Ok((rest, arguments))
 }
 
-/// `SCRIPT LOAD script`: its SHA-1. From then on every node knows it.
+/// `SCRIPT LOAD script`: makes the script available on every node, and returns its SHA-1.
 pub async fn load(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::text(sources::load(cx, args.get(2)).await?.sha().to_string()))
 }
@@ -77,7 +77,7 @@ pub async fn flush(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// The one option of `SCRIPT FLUSH` and `FUNCTION FLUSH`.
+/// Validates the optional `ASYNC` or `SYNC` argument of `SCRIPT FLUSH` and `FUNCTION FLUSH`.
 pub fn check_mode(args: &Arguments, error: &'static str) -> Result<(), CommandError> {
     match (args.len(), args.get(2)) {
         (2, _) => Ok(()),
@@ -86,7 +86,7 @@ pub fn check_mode(args: &Arguments, error: &'static str) -> Result<(), CommandEr
     }
 }
 
-/// `SCRIPT KILL`, `FUNCTION KILL`: ends all scripts that run, at whichever node. What they have written is gone with them.
+/// `SCRIPT KILL`, `FUNCTION KILL`: aborts the running scripts on all nodes, and discards their writes.
 pub async fn kill(cx: &CommandContext) -> CommandResult {
     if !ScriptRequest::KillAll.broadcast(cx).await.is_empty() {
         return Ok(Reply::Ok);

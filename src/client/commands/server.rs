@@ -1,4 +1,4 @@
-//! `TIME`, `DEBUG`: small answers about the server itself.
+//! Miscellaneous server commands: `TIME` and `DEBUG`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -10,7 +10,7 @@ const DEBUG: CommandError = CommandError::text(
     "ERR DEBUG command not allowed. Gyre does not implement it, because it can crash, block or corrupt a server.",
 );
 
-/// `TIME`: seconds, and microseconds of the second, as bulk strings.
+/// `TIME`: the Unix time in seconds and the microseconds within that second, as bulk strings.
 pub fn time() -> Reply {
     time_reply(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
@@ -22,7 +22,7 @@ fn time_reply(since_epoch: Duration) -> Reply {
     ])
 }
 
-/// `DEBUG …`: refused, whatever it asks for.
+/// `DEBUG …`: always rejected.
 pub fn debug() -> CommandResult {
     Err(DEBUG)
 }

@@ -1,6 +1,7 @@
-//! Values written with a context: VC.GET, VC.SET, VC.DEL.
+//! Commands on siblings, the concurrently written values of a key: VC.GET, VC.SET, VC.DEL.
 //!
-//! A context is what VC.GET gave out with the values, opaque to its client; an empty one has seen nothing.
+//! VC.GET returns a causal context with the values. The client treats it as an opaque token, and passes it to
+//! VC.SET or VC.DEL to say which values it has seen. An empty context covers no values.
 
 use gyre_cluster::rmw::Rmw;
 use gyre_cluster::rmw::context::{BadContext, CausalContext};
@@ -11,7 +12,7 @@ use crate::client::commands::options;
 use crate::client::commands::value::rmw;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 
-/// `VC.GET key`: the context, then the values, newest first. The same in both protocols.
+/// `VC.GET key`: the context, then the values, newest first. The reply has the same form in RESP2 and RESP3.
 pub async fn get(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let key = args.get(1);
     let record = cx.read(cx.db(), key).await?;
@@ -29,7 +30,7 @@ pub async fn set(cx: &CommandContext, args: &Arguments) -> CommandResult {
     rmw(cx, args.get(1), Rmw::SetSibling { context: &context, value: args.get(3), expiry }).await
 }
 
-/// `VC.DEL key context`: how many values it has deleted.
+/// `VC.DEL key context`: returns the number of deleted values.
 pub async fn delete(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let context = context(cx, args)?;
     rmw(cx, args.get(1), Rmw::DeleteSiblings { context: &context }).await
@@ -40,12 +41,12 @@ fn values(record: &Record, now: UnixMillis) -> Vec<Reply> {
     texts.map(|text| Reply::Bulk(text.into_owned())).collect()
 }
 
-/// The context of argument 2 for the key of argument 1, checked, in its binary form.
+/// Validates the context in argument 2 for the key in argument 1, and returns its binary form.
 fn context(cx: &CommandContext, args: &Arguments) -> Result<Vec<u8>, CommandError> {
     Ok(context_of(cx, args.get(2), KeyRef::new(cx.db(), args.get(1)))?)
 }
 
-/// The context of `token`, which was given out for `key`, in its binary form.
+/// Converts `token`, which must have been issued for `key`, into the binary form of its context.
 pub fn context_of(cx: &CommandContext, token: &[u8], key: KeyRef<'_>) -> Result<Vec<u8>, BadContext> {
     let context = CausalContext::of_token(token, cluster(cx), key)?;
     let mut bytes = Vec::new();
@@ -53,7 +54,7 @@ pub fn context_of(cx: &CommandContext, token: &[u8], key: KeyRef<'_>) -> Result<
     Ok(bytes)
 }
 
-/// The id of the cluster, to which contexts are bound.
+/// The ID of the cluster. A context is valid only in the cluster that issued it.
 pub fn cluster(cx: &CommandContext) -> u128 {
     cx.node().topology.load().as_ref().as_ref().map_or(0, |topology| topology.cluster_id)
 }

@@ -1,4 +1,4 @@
-//! `SLOWLOG …`.
+//! The `SLOWLOG` subcommands.
 
 use gyre_protocol::{Args, Reply, integer};
 
@@ -6,7 +6,7 @@ use crate::client::commands::args::{number, too_many_options};
 use crate::client::commands::{CommandError, CommandResult};
 use crate::client::slowlog::{SlowEntry, SlowLog};
 
-/// How many entries `SLOWLOG GET` answers when it is not told.
+/// The default number of entries that `SLOWLOG GET` returns.
 const COUNT_DEFAULT: usize = 10;
 
 /// `SLOWLOG GET [count]`; -1 means all.
@@ -35,7 +35,8 @@ pub fn reset(log: &SlowLog) -> Reply {
     Reply::Ok
 }
 
-/// Id, Unix seconds, microseconds, arguments, client address, client name.
+/// One entry as in Redis: ID, Unix time in seconds, duration in microseconds, arguments, client address and
+/// client name.
 fn entry(entry: SlowEntry) -> Reply {
     Reply::Array(vec![
         number(entry.id),

@@ -13,7 +13,7 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::footprint::Footprint;
 use crate::client::table;
 
-/// How many looked-up records are held at a time.
+/// The maximum number of records that the lookups of `BY` and `GET` hold in memory at a time.
 const LOOKUPS_AT_ONCE: usize = 512;
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`.
@@ -36,7 +36,7 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let looked_up = look_up(cx, sorted.lookups(), &footprint).await?;
     let Some(destination) = &sorting.store else { return Ok(reply(sorted.into_reply(looked_up))) };
     let values = sorted.values(looked_up);
-    // `replace` counts the values from here on.
+    // From here on, `replace` counts the values against the memory budget.
     drop(footprint);
     let count = Reply::count(values.len());
     let elements = values.into_iter().map(|value| (Vec::new(), value.unwrap_or_default())).collect();
@@ -45,7 +45,7 @@ pub async fn sort(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(count)
 }
 
-/// The first option that has it look at other keys, wherever these are.
+/// The first option that makes SORT read other keys, whose names are not known in advance.
 fn reading_option(args: &[&[u8]]) -> Option<&'static str> {
     let mut rest = args.iter();
     while let Some(option) = rest.next() {
@@ -62,7 +62,7 @@ fn reading_option(args: &[&[u8]]) -> Option<&'static str> {
     None
 }
 
-/// The values of `lookups`, which are counted in `footprint`.
+/// Reads the values of `lookups`, and counts their memory in `footprint`.
 async fn look_up(
     cx: &CommandContext,
     lookups: Vec<SortLookup>,

@@ -1,6 +1,7 @@
-//! Streams: the commands on them that are not just [run](super::elements::run) on their key.
+//! The stream commands that need more than a plain [`run`](super::collections::run) on their key.
 //!
-//! `XREAD` and `XREADGROUP` look at each of their streams by itself. A later one may have entries that came while an earlier one was read.
+//! `XREAD` and `XREADGROUP` read each of their streams independently, so a later stream may include entries
+//! that were added while an earlier one was being read.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::client::commands::records::Records;
 use crate::client::commands::{Arguments, CommandContext, CommandError, CommandResult};
 use crate::client::footprint::Footprint;
 
-/// A command whose errors name its key: `XPENDING`, `XCLAIM`, `XAUTOCLAIM`.
+/// Runs `XPENDING`, `XCLAIM` or `XAUTOCLAIM`. They also receive the key as an argument, because their error
+/// messages include it.
 pub async fn run_with_key_argument(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let (name, key) = (args.get(0), args.get(1));
     let argv: Vec<&[u8]> = args.from(1).collect();
@@ -52,7 +54,8 @@ pub async fn xread(cx: &CommandContext, args: &Arguments) -> CommandResult {
     wait(cx, args, &reading, async || read_once(cx, &reading, &starts).await).await
 }
 
-/// The result of `check_stream` for each stream of `reading`, given the stream, its key and its start ID.
+/// Calls `check_stream` for each stream of `request` with the stream, its key and its start ID, and collects
+/// the results.
 async fn inspect<T>(
     cx: &CommandContext,
     reading: &StreamReadRequest<'_>,
@@ -66,7 +69,7 @@ async fn inspect<T>(
         .collect()
 }
 
-/// Tries until `attempt` gives something, if the command has `BLOCK`.
+/// Runs `attempt` once or, if the command has `BLOCK`, until it returns a reply or the command times out.
 async fn wait(
     cx: &CommandContext,
     args: &Arguments,
@@ -88,7 +91,7 @@ async fn wait(
     Ok(read.unwrap_or(Reply::NullArray))
 }
 
-/// What there is now behind `starts`; `None` if there is nothing.
+/// Reads the entries after `starts` without blocking; `None` if there are none.
 async fn read_once(
     cx: &CommandContext,
     reading: &StreamReadRequest<'_>,
@@ -110,13 +113,13 @@ pub async fn xreadgroup(cx: &CommandContext, args: &Arguments) -> CommandResult 
     let reading = StreamReadRequest::parse(&argv, true)?;
     let (group, _) = reading.group.ok_or(CommandError::SYNTAX)?;
     if reading.streams.len() > 1 {
-        // Nothing is delivered if one of them is refused.
+        // Validate all streams first, so that nothing is delivered if one of them is rejected.
         inspect(cx, &reading, |stream, key, start| check_group_read(stream, key, group, start)).await?;
     }
     wait(cx, args, &reading, async || deliver_once(cx, &reading).await).await
 }
 
-/// What there is now for a consumer of a group; `None` if there is nothing.
+/// Delivers the available entries to the group's consumer without blocking; `None` if there are none.
 async fn deliver_once(
     cx: &CommandContext,
     reading: &StreamReadRequest<'_>,
@@ -128,7 +131,8 @@ async fn deliver_once(
     for (key, start) in &reading.streams {
         let args = [key, group, consumer, &count, acknowledged, start];
         let entries = write(cx, key, b"xreadgroup", &args).await?;
-        // New entries are delivered only once, so they cannot be repeated and must not be dropped.
+        // New entries (`>`) are delivered only once, so the memory budget must not reject a reply that
+        // contains them.
         if *start != b">" {
             footprint.add_value(cx, entries.memory_bytes())?;
         }
@@ -137,7 +141,7 @@ async fn deliver_once(
     Ok(by_key(found))
 }
 
-/// The streams that have something.
+/// The reply that maps each key to its entries, omitting streams without any; `None` if none remain.
 fn by_key(found: Vec<(&[u8], Reply)>) -> Option<Reply> {
     let found = found.into_iter().filter(|(_, entries)| *entries != Reply::Null);
     let found: Vec<(Reply, Reply)> = found.map(|(key, entries)| (Reply::bulk(key), entries)).collect();

@@ -76,13 +76,13 @@ pub async fn getdel(cx: &CommandContext, args: &Arguments) -> CommandResult {
     rmw(cx, args.get(1), Rmw::GetDelete).await
 }
 
-/// `GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]`; a plain read without options.
+/// `GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]`. Without options, it is a plain read.
 pub async fn getex(cx: &CommandContext, args: &Arguments) -> CommandResult {
     match options::parse_getex(args.from(2), cx.now()) {
         Ok(ExpiryChange::Keep) => get(cx, args).await,
         Ok(expiry) => rmw(cx, args.get(1), Rmw::GetExpire { expiry }).await,
         Err(error) if error == CommandError::SYNTAX => Err(error),
-        // Redis looks at the time only once it has found the key.
+        // Redis validates the time only if the key exists.
         Err(bad_time) if exists(cx, args.get(1)).await? => Err(bad_time),
         Err(_) => Ok(Reply::Null),
     }

@@ -1,9 +1,9 @@
-//! The longest common subsequence of two strings (LCS), by the table of dynamic programming that Redis uses.
+//! The longest common subsequence (LCS) of two strings, computed by dynamic programming as in Redis.
 //!
-//! Where there are several of the same length, the walk back through the table decides as Redis's does, so that the
-//! answers are equal.
+//! If several subsequences have the same length, backtracking breaks ties in the same way as Redis, so the
+//! results are identical.
 
-/// Runs of equal bytes: where in the first string, where in the second. Ends are inclusive.
+/// A run of equal bytes, with its inclusive range in each of the two strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Match {
     /// First and last index in the first string.
@@ -19,7 +19,7 @@ impl Match {
     }
 }
 
-/// What two strings have in common.
+/// A common subsequence of two strings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommonSubsequence {
     pub bytes: Vec<u8>,
@@ -32,12 +32,12 @@ pub fn steps(first: &[u8], second: &[u8]) -> u64 {
     (first.len() as u64 + 1).saturating_mul(second.len() as u64 + 1)
 }
 
-/// Whether the table for these strings would take more than `bytes_max`.
+/// Whether the table for these strings would take more than `bytes_max` bytes.
 pub fn is_too_large(first: &[u8], second: &[u8], bytes_max: u64) -> bool {
     steps(first, second).saturating_mul(4) > bytes_max
 }
 
-/// The longest common subsequence of two strings for which [`is_too_large`] does not hold.
+/// The longest common subsequence of two strings. The caller must check [`is_too_large`] first.
 pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
     let table = Table::new(first, second);
     let mut common = CommonSubsequence::default();
@@ -47,7 +47,7 @@ pub fn longest_common(first: &[u8], second: &[u8]) -> CommonSubsequence {
         match (first.get(above), second.get(left)) {
             (Some(a), Some(b)) if a == b => {
                 common.bytes.push(*a);
-                // Runs end at the first mismatch, so that a match always continues the run there is.
+                // A mismatch ends the current run, so a match always extends the run if there is one.
                 let last = run.map_or((above, left), |run| (run.first.1, run.second.1));
                 run = Some(Match { first: (above, last.0), second: (left, last.1) });
                 (i, j) = (above, left);
@@ -132,7 +132,8 @@ mod tests {
         part.iter().all(|byte| rest.any(|other| other == byte))
     }
 
-    /// The plain recursion: exponential, and so for short strings only.
+    /// The length of the LCS by naive recursion, which takes exponential time and so suits only short
+    /// strings.
     fn length(first: &[u8], second: &[u8]) -> usize {
         match (first.split_last(), second.split_last()) {
             (Some((a, first_rest)), Some((b, second_rest))) if a == b => length(first_rest, second_rest) + 1,
@@ -145,7 +146,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_answer_is_common_and_longest(first in "[ab]{0,9}", second in "[abc]{0,9}") {
+        fn the_result_is_common_and_longest(first in "[ab]{0,9}", second in "[abc]{0,9}") {
             let (first, second) = (first.as_bytes(), second.as_bytes());
             let common = longest_common(first, second);
             prop_assert!(is_subsequence(&common.bytes, first) && is_subsequence(&common.bytes, second));

@@ -1,4 +1,4 @@
-//! Immediate commands as a client sends them, on a node whose cluster has not formed.
+//! Tests that send immediate commands as a client would, to a node that has not bootstrapped a cluster.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::worker::mailbox::mailbox;
 use crate::worker::node::Node;
 
-/// A node without cluster and one connection to it, from 10.0.0.1:5000 to 10.0.0.2:6379.
+/// A node without a cluster, and one connection to it from 10.0.0.1:5000 to 10.0.0.2:6379.
 struct Client {
     node: Node,
     shared: SharedState,
@@ -35,7 +35,8 @@ impl Client {
         Client { node, shared, entry, settings }
     }
 
-    /// The reply to a line of words, which names a command that answers at once, or none.
+    /// Sends the space-separated request `line`, which must name an immediate command or be invalid, and
+    /// returns the reply.
     fn send(&mut self, line: &str) -> Reply {
         let args: OwnedArgs = line.split_whitespace().collect();
         let command = match resolve(args.args()) {
@@ -56,28 +57,28 @@ impl Client {
         })
     }
 
-    /// The reply as RESP2 bytes, read as text.
+    /// Sends `line`, and returns the RESP encoding of the reply as a string.
     fn wire(&mut self, line: &str) -> String {
         let mut out = Vec::new();
         self.send(line).write(&mut Writer::new(&mut out, self.settings.resp));
         String::from_utf8(out).unwrap()
     }
 
-    /// What `INFO` shows of a node without keys.
+    /// The output of `INFO` on a node without keys.
     fn info(&mut self, sections: &str) -> String {
         let selected =
             info::sections::selected(&sections.split_whitespace().map(str::as_bytes).collect::<Vec<_>>());
         match self.run_immediately(|cx| info::text_of(cx, &selected, &[])) {
             Reply::Verbatim { text, .. } => String::from_utf8(text).unwrap(),
-            other => panic!("not a text: {other:?}"),
+            other => panic!("not a text reply: {other:?}"),
         }
     }
 
-    /// The reply as the text it holds.
+    /// Sends `line`, and returns the contents of its bulk or verbatim reply.
     fn text(&mut self, line: &str) -> String {
         match self.send(line) {
             Reply::Verbatim { text, .. } | Reply::Bulk(text) => String::from_utf8(text).unwrap(),
-            other => panic!("not a text: {other:?}"),
+            other => panic!("not a text reply: {other:?}"),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::client::transaction_request::{MultiQueue, TransactionRequest, Watched
 const ABORTED: CommandError =
     CommandError::text("EXECABORT Transaction discarded because of previous errors.");
 
-/// `MULTI`: what follows is queued.
+/// `MULTI`: starts queuing commands.
 pub fn multi(settings: &mut SessionSettings) -> CommandResult {
     if settings.multi.is_some() {
         return Err(CommandError::text("ERR MULTI calls can not be nested"));
@@ -22,7 +22,7 @@ pub fn multi(settings: &mut SessionSettings) -> CommandResult {
     Ok(Reply::Ok)
 }
 
-/// `DISCARD`: forgets what was queued, and watches nothing.
+/// `DISCARD`: drops the queued commands, and unwatches all keys.
 pub fn discard(settings: &mut SessionSettings) -> CommandResult {
     settings.multi.take().ok_or(CommandError::text("ERR DISCARD without MULTI"))?;
     settings.watched = 0;
@@ -69,7 +69,7 @@ pub async fn exec(cx: &CommandContext) -> CommandResult {
         None => Err(CommandError::text("ERR EXEC without MULTI")),
         Some((MultiState { is_aborted: true, .. }, _)) => Err(ABORTED),
         Some((_, MultiQueue { commands, watched })) => {
-            // `CLIENT TRACKING` and `CLIENT CACHING` hold for what is queued behind them.
+            // A queued `CLIENT TRACKING` or `CLIENT CACHING` applies to the commands after it.
             let cx = if commands.iter().any(|command| is(command.get(0), "client")) {
                 &cx.with_caching()
             } else {

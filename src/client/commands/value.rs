@@ -1,4 +1,4 @@
-//! Values of string keys as commands see them, and the replies of read-modify-writes.
+//! Helpers that read the values of keys, and convert the results of read-modify-writes into replies.
 
 use std::borrow::Cow;
 
@@ -8,18 +8,20 @@ use gyre_storage::{ChunkedString, ElementKind, Elements, Record, UnixMillis, Val
 
 use crate::client::commands::{CommandContext, CommandError, CommandResult, elements};
 
-/// The string at the key at `now`, a counter as decimal text; `None` if there is none. It is an error if there is a collection.
+/// The string in `record` at `now`, with a counter as decimal text. Returns `None` if the key does not exist,
+/// and a `WRONGTYPE` error if it holds a collection.
 pub fn string_of(record: &Record, now: UnixMillis) -> Result<Option<Cow<'_, [u8]>>, CommandError> {
     record.view(now).map(|view| view.text().ok_or(CommandError::WRONG_TYPE)).transpose()
 }
 
-/// The length of the string at the key at `now`; 0 if there is none. Does not assemble a string from its chunks.
+/// The length of the string in `record` at `now`; 0 if there is none. Does not assemble a string from its
+/// chunks.
 pub fn string_len(record: &Record, now: UnixMillis) -> usize {
     let assembled = || record.view(now).and_then(ValueView::text).map_or(0, |text| text.len());
     record.text(now).map_or_else(assembled, |text| text.len())
 }
 
-/// Bytes that a client could read of the key at `now`.
+/// The size in bytes of the value that a client would read from `record` at `now`.
 pub fn size_of(record: &Record, now: UnixMillis) -> usize {
     match record.view(now) {
         None => 0,
@@ -29,7 +31,7 @@ pub fn size_of(record: &Record, now: UnixMillis) -> usize {
     }
 }
 
-/// What TYPE calls a collection of this kind, or a string.
+/// The name that TYPE returns for a collection of this kind, or for a string if `kind` is `None`.
 pub fn type_name(kind: Option<ElementKind>) -> &'static str {
     match kind {
         Some(ElementKind::Hash) => "hash",
@@ -41,7 +43,7 @@ pub fn type_name(kind: Option<ElementKind>) -> &'static str {
     }
 }
 
-/// A string or null.
+/// The string in `record` as a bulk reply, or null if the key does not exist.
 pub fn value_reply(record: &Record, now: UnixMillis) -> CommandResult {
     Ok(string_of(record, now)?.map_or(Reply::Null, |value| Reply::Bulk(value.into_owned())))
 }
@@ -51,7 +53,8 @@ pub async fn exists(cx: &CommandContext, key: &[u8]) -> Result<bool, CommandErro
     Ok(record.is_live(cx.now()))
 }
 
-/// What `inspect` makes of the string at the key in the connection's database, of which it may need only a part.
+/// Reads the string at `key` in the connection's database, and calls `inspect` with it. A chunked string is
+/// not assembled, because `inspect` may need only a part.
 pub async fn with_text<R>(
     cx: &CommandContext,
     key: &[u8],
@@ -64,7 +67,7 @@ pub async fn with_text<R>(
     }
 }
 
-/// Runs a read-modify-write of `key` and answers with what it replies.
+/// Runs a read-modify-write on `key`, and converts its result into a reply.
 pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult {
     Ok(match cx.rmw(cx.db(), key, &rmw).await? {
         RmwReply::Done => Reply::Ok,
@@ -75,7 +78,7 @@ pub async fn rmw(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> CommandResult
     })
 }
 
-/// Runs a read-modify-write of `key` that answers how many keys it changed.
+/// Runs a read-modify-write on `key`, and returns the number of keys that it changed.
 pub async fn rmw_count(cx: &CommandContext, key: &[u8], rmw: Rmw<'_>) -> Result<i64, CommandError> {
     Ok(match cx.rmw(cx.db(), key, &rmw).await? {
         RmwReply::Integer(number) => number,

@@ -1,4 +1,4 @@
-//! `WAIT` and `WAITAOF`: on how many replicas this connection's writes are.
+//! `WAIT` and `WAITAOF`, which report how many replicas have this connection's writes.
 
 use std::time::Duration;
 
@@ -12,14 +12,15 @@ use crate::client::commands::{Arguments, CommandContext, CommandError, CommandRe
 use crate::client::connection::Connection;
 use crate::client::rpc;
 
-/// The first and the longest pause between two queries of a ledger. Each pause is twice as long as the one before.
+/// The first and the longest pause between two queries of a [receipt ledger](gyre_cluster::receipt). Each
+/// pause is twice as long as the one before.
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(16);
 /// How long WAIT waits for a newer count when the known count already suffices.
 const OPTIONAL_REFRESH_MAX: Duration = Duration::from_millis(10);
 
-/// `WAIT replicas milliseconds`: waits until so many replicas have every write of this connection, and answers how
-/// many have. The node itself counts where it is a replica; Redis leaves its primary out.
+/// `WAIT replicas milliseconds`: waits until that many replicas have every write of this connection, and
+/// returns how many do. This node counts if it is a replica, whereas Redis does not count its master.
 pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let wanted = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let time_limit = timeout(args.get(2))?;
@@ -27,9 +28,9 @@ pub async fn wait(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::count(acked))
 }
 
-/// `WAITAOF local replicas milliseconds`: whether this node has synced its log, and how many other replicas have
-/// synced this connection's writes. Only under `appendfsync always` is an acknowledgement known to be on the other
-/// node's disk; otherwise none is counted.
+/// `WAITAOF local replicas milliseconds`: whether this node has synced its log, and how many other replicas
+/// have synced this connection's writes. An acknowledgment implies a sync only with `appendfsync always`, so
+/// with other settings no replica is counted.
 pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let local = integer(args.get(1)).ok_or(CommandError::NOT_AN_INTEGER)?;
     if !(0..=1).contains(&local) {
@@ -47,17 +48,19 @@ pub async fn waitaof(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Array(vec![Reply::Integer(synced.into()), Reply::count(replicas)]))
 }
 
-/// A timeout in milliseconds; `None` for 0, which is no limit.
+/// Parses a timeout in milliseconds. Returns `None` for 0, which means no limit.
 fn timeout(text: &[u8]) -> Result<Option<Duration>, CommandError> {
     let millis = integer(text).ok_or(CommandError::text("ERR timeout is not an integer or out of range"))?;
     let millis = u64::try_from(millis).map_err(|_| CommandError::text("ERR timeout is negative"))?;
     Ok((millis > 0).then(|| Duration::from_millis(millis)))
 }
 
-/// How many replicas have acknowledged the least replicated write of this connection. Returns when that count reaches `wanted`, or after
-/// `time_limit`, but at the latest when no acknowledgement can arrive any more. If the connection has not written, all live replicas count.
+/// How many replicas have acknowledged the least replicated write of this connection. Returns when that count
+/// reaches `wanted`, or after `time_limit`, but at the latest when no more acknowledgments can arrive. If the
+/// connection has not written anything, all live replicas count.
 async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Duration>) -> usize {
-    // A transaction's own writes are not replicated yet, and a script that runs on another node cannot see its connection's receipts.
+    // A transaction's own writes are not replicated yet, and a script that runs on another node cannot see
+    // its connection's receipts.
     let has_uncommitted =
         cx.transaction().is_some_and(|own| own.write_set.borrow().written().next().is_some());
     let Some(own) = cx.connection().filter(|_| !has_uncommitted) else { return 0 };
@@ -73,8 +76,8 @@ async fn acknowledged(cx: &CommandContext, wanted: usize, time_limit: Option<Dur
     count()
 }
 
-/// Refreshes the receipts that `connection` has from `ledger`, until they count `wanted` replicas or are final. Each ledger is polled separately,
-/// so that an unresponsive node does not delay the others.
+/// Refreshes the receipts that `connection` has from `ledger`, until they count `wanted` replicas or are
+/// final. Each ledger is polled separately, so that an unresponsive node does not delay the others.
 async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wanted: usize) {
     let pending = || connection.session.borrow().acknowledgements.of_ledger(ledger);
     let is_enough = || pending().count().is_none_or(|acked| acked >= wanted);
@@ -99,7 +102,7 @@ async fn poll(cx: &CommandContext, connection: &Connection, ledger: LedgerId, wa
     }
 }
 
-/// How many replicas a key has now, at most.
+/// An upper bound on the number of live replicas of any key.
 fn live_replicas(cx: &CommandContext) -> usize {
     let ring = cx.node().ring();
     let live = ring.members().iter().filter(|id| cx.node().peers.is_up(**id)).count();

@@ -1,4 +1,4 @@
-//! `/kv`: keys and their values.
+//! The `/kv` endpoints, which list, read, write and delete keys.
 
 use std::sync::atomic::Ordering;
 
@@ -22,14 +22,16 @@ use crate::client::commands::siblings::{cluster, context_of};
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::footprint::OUT_OF_MEMORY;
 
-/// What a value was written with, and a write of it gives back ([`crate::client::commands::siblings`]).
+/// The causal context, which a GET returns and a later write sends back
+/// ([`crate::client::commands::siblings`]).
 const CONTEXT_HEADER: HeaderName = HeaderName::from_static("gyre-context");
-/// How often a page is read on while nothing with its prefix is found.
+/// The maximum number of scans for one page. It bounds the work if few keys match the prefix.
 const SCANS_MAX: usize = 10;
 const VALUE_TYPE: &str = "application/octet-stream";
 
 impl Caller<'_> {
-    /// Reads the parameters `names` of `request`, and authorizes it as `command`.
+    /// Parses the query of `request`, which may contain the parameters `allowed_names`, and authorizes the
+    /// request as the Redis command `command`.
     fn parse_and_authorize<B>(
         &self,
         request: &Request<B>,
@@ -48,7 +50,8 @@ impl Caller<'_> {
         Ok((cx, params))
     }
 
-    /// Authorizes `command`, and the commands that a Redis client would send first to get the parameters `params`.
+    /// Authorizes `command`, and the commands that a Redis client would send first to select the database and
+    /// consistency level in `params`.
     fn authorize_with(&self, params: &QueryParams, command: &[&[u8]]) -> Result<(), Problem> {
         if params.db != 0 {
             self.authorize(&[b"select", params.db.to_string().as_bytes()])?;
@@ -60,7 +63,7 @@ impl Caller<'_> {
     }
 }
 
-/// `GET /kv`: a page of keys, percent-encoded as in a path, and where the next one begins.
+/// `GET /kv`: returns one page of percent-encoded keys, and the cursor of the next page.
 pub async fn list_keys<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<HttpResponse, Problem> {
     let names = ["prefix", "cursor", "limit", "db", "consistency", "mode"];
     let (cx, params) = caller.parse_and_authorize(request, &names, &[b"scan", b"0"])?;
@@ -78,7 +81,7 @@ pub async fn list_keys<B>(caller: &Caller<'_>, request: &Request<B>) -> Result<H
     Ok(ok_response("application/json", format!("{page}\n")))
 }
 
-/// What is asked of one key.
+/// `/kv/{key}`: dispatches a request for one key by its method.
 pub async fn handle_key(caller: &Caller<'_>, request: Request<Incoming>) -> Result<HttpResponse, Problem> {
     let path = request.uri().path().strip_prefix("/kv/").unwrap_or_default().to_owned();
     let key = request::percent_decoded(&path);
@@ -135,7 +138,7 @@ fn value_response<B>(
     Ok(response)
 }
 
-/// All values that were written concurrently, newest first, as one message of several parts.
+/// A multipart response with all siblings (concurrently written values), newest first.
 fn siblings_response(cx: &CommandContext, siblings: &[LiveSibling<'_>]) -> Result<HttpResponse, Problem> {
     let boundary = format!("gyre-{:032x}", rand::random::<u128>());
     let mut body = BudgetedBody::new(cx);
@@ -163,7 +166,7 @@ async fn put(caller: &Caller<'_>, request: Request<Incoming>, key: &[u8]) -> Res
     let condition = request::precondition(request.headers())?;
     let context = context(&cx, &request, condition, params.db, key)?;
     let value = body(&cx, request).await?;
-    // The rules may have changed during the upload.
+    // The user's ACL rules may have changed during the upload.
     caller.authorize_with(&params, &[name, key])?;
     if cx.node().is_over_limit.load(Ordering::Relaxed) {
         return Err(Problem::new(StatusCode::INSUFFICIENT_STORAGE, MAX_DATA_EXCEEDED));
@@ -203,7 +206,8 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
         }
     };
     match cx.rmw(params.db, key, &rmw).await? {
-        // What the context has not seen stays.
+        // Siblings that the context does not cover remain, so the delete succeeds however many it has
+        // removed.
         _ if context.is_some() => no_content(None),
         RmwReply::Integer(0) if condition == Precondition::Always => {
             Err(Problem::new(StatusCode::NOT_FOUND, "the key does not exist"))
@@ -213,7 +217,7 @@ async fn delete<B>(caller: &Caller<'_>, request: &Request<B>, key: &[u8]) -> Res
     }
 }
 
-/// The context that a write gives back, checked, in its binary form.
+/// The causal context in the `Gyre-Context` header of a write, validated and decoded.
 fn context<B>(
     cx: &CommandContext,
     request: &Request<B>,
@@ -232,7 +236,7 @@ fn context<B>(
     }
 }
 
-/// Pages from elsewhere can send forms without asking first.
+/// Protects against CSRF: a page on another site can submit a form without a CORS preflight request.
 fn reject_forms<B>(request: &Request<B>) -> Result<(), Problem> {
     let content_type =
         request.headers().get(header::CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
@@ -310,7 +314,7 @@ fn precondition_failed() -> Problem {
     Problem::new(StatusCode::PRECONDITION_FAILED, "the key does not satisfy If-Match or If-None-Match")
 }
 
-/// Years beyond 9999 have no such form.
+/// Formats `at` as an HTTP date. Later times are clamped to the year 9999, the last that the format supports.
 fn http_date(at: UnixMillis) -> String {
     const LAST_MS: u64 = 253_402_300_799_000;
     let since_epoch = std::time::Duration::from_millis(at.0.min(LAST_MS));

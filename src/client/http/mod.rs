@@ -1,7 +1,8 @@
-//! The HTTP server: the web [`page`], `/kv` for keys, `/metrics` for Prometheus, and `/healthz` for load balancers and probes.
+//! The HTTP server: the web [`page`], `/kv` for keys, `/metrics` for Prometheus, and `/healthz` for load
+//! balancers and probes.
 //!
-//! A worker serves its HTTP connections beside those of Redis clients, and by the same coordinator. What is asked for becomes a
-//! [`request`], [`keys`] does it, and what goes wrong is told as a [`problem`].
+//! A worker serves HTTP connections alongside its Redis clients, with the same coordinator. [`request`]
+//! parses a request, [`keys`] executes it, and [`problem`] formats errors.
 
 mod keys;
 mod page;
@@ -40,9 +41,11 @@ use crate::net::NetStream;
 use crate::worker::Worker;
 use crate::worker::clients::{ClientPermit, MetricsRenderer};
 
-/// How long a client may take to send the head of a request, also the next one; and how long nothing may move on a connection.
+/// The time limit for receiving the headers of a request, including the wait between requests, and for a read
+/// or write that makes no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// What is kept of a head that does not end: room for the longest path that hyper takes, 64 KiB, and the longest context.
+/// The maximum size of the request line and headers: enough for the longest path that hyper accepts (64 KiB)
+/// and the longest causal context.
 const HEAD_BYTES_MAX: usize = 96 << 10;
 const OPENAPI: &str = include_str!("openapi.json");
 
@@ -51,13 +54,12 @@ type HttpResponse = Response<Full<Bytes>>;
 /// The HTTP connections of one worker.
 #[derive(Default)]
 pub struct HttpState {
-    /// Requests under way.
     pub requests_in_flight: Cell<usize>,
     /// Held while metrics are rendered.
     render_lock: Arc<Mutex<()>>,
 }
 
-/// Counts one more, until it is dropped: a request ends there, too, if its client hangs up.
+/// Counts one request as in flight until the guard is dropped, which also happens if the client disconnects.
 struct InFlightGuard<'a>(&'a Cell<usize>);
 
 impl<'a> InFlightGuard<'a> {
@@ -73,7 +75,7 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// One connection.
+/// One HTTP connection.
 struct HttpSession {
     worker: Rc<Worker>,
     connections: Rc<Connections>,
@@ -81,7 +83,7 @@ struct HttpSession {
     exposition: MetricsRenderer,
 }
 
-/// Serves `stream` until its client hangs up.
+/// Serves `stream` until its client disconnects.
 pub async fn serve(
     worker: Rc<Worker>,
     connections: Rc<Connections>,
@@ -96,7 +98,8 @@ pub async fn serve(
     });
     let mut server = http1::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).half_close(true);
-    // Without `writev` hyper copies each body into a buffer of its own, which the memory budget does not count.
+    // Without `writev` hyper copies each body into a buffer of its own, which the memory budget does not
+    // count.
     server.max_buf_size(HEAD_BYTES_MAX).writev(true);
     let mut stream = TimeoutStream::new(stream);
     stream.set_read_timeout(Some(IDLE_TIMEOUT));
@@ -113,7 +116,8 @@ impl HttpSession {
         let is_stopping = self.worker.node().stopping.load(Ordering::Acquire);
         let response = if is_stopping { Err(Problem::stopping()) } else { self.route(request).await };
         let mut response = response.unwrap_or_else(Problem::into_response);
-        // What a refused body has left unread cannot be told from the next request.
+        // Close the connection after a rejected body, because its unread bytes could be mistaken for the next
+        // request.
         let has_unread_body = has_body
             && response.status().is_client_error()
             && response.status() != StatusCode::PRECONDITION_FAILED;
@@ -161,8 +165,8 @@ impl HttpSession {
         }
     }
 
-    /// Renders on the blocking pool, so that the worker's clients are not delayed. Scrapes run one at a time, because they
-    /// need no authentication and share that pool with disk reads.
+    /// Renders on the blocking pool, so that the worker's clients are not delayed. Scrapes run one at a time,
+    /// because they need no authentication and share that pool with disk reads.
     async fn metrics(&self) -> HttpResponse {
         let exposition = Arc::clone(&self.exposition);
         let guard = Arc::clone(&self.connections.http.render_lock).lock_owned().await;
@@ -174,7 +178,7 @@ impl HttpSession {
         ok_response(prometheus::TEXT_FORMAT, rendered.unwrap_or_default())
     }
 
-    /// Identifies the user of `request`, by the same rules as at the client port.
+    /// Identifies the user of `request`, by the same rules as on the RESP port.
     fn authenticate<B>(&self, request: &Request<B>) -> Result<Caller<'_>, Problem> {
         let config = self.worker.config();
         if protected_mode_denies(&config, self.client_ip) {
@@ -209,7 +213,8 @@ impl HttpSession {
             }
         };
         let user = user.ok_or_else(Problem::unauthorized)?;
-        // A page from elsewhere may have had its own name point here, and then reads what browsers take for its own.
+        // Protects against DNS rebinding: a malicious page can point its own domain at this node, and the
+        // browser would then let it read the responses as same-origin.
         let host =
             request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let is_passwordless = users.find(&user.name, &config).is_none_or(|user| user.needs_no_password());

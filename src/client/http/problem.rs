@@ -1,4 +1,4 @@
-//! What goes wrong, as `application/problem+json` (RFC 9457).
+//! HTTP error responses, as `application/problem+json` (RFC 9457).
 
 use bytes::Bytes;
 use gyre_cluster::outcome::Failure;
@@ -22,13 +22,14 @@ impl Problem {
         Problem { status, detail: detail.into(), header: None }
     }
 
-    /// The request makes no sense.
+    /// The request is invalid.
     pub fn bad_request(detail: impl Into<String>) -> Problem {
         Problem::new(StatusCode::BAD_REQUEST, detail)
     }
 
     pub fn unauthorized() -> Problem {
-        // Bearer is taken too. But with both in one line Chromium does not ask for a password.
+        // Bearer tokens are accepted too, but Chromium does not prompt for a password if one header lists
+        // both schemes.
         let header = Some((header::WWW_AUTHENTICATE, "Basic realm=\"gyre\""));
         Problem { header, ..Problem::new(StatusCode::UNAUTHORIZED, "missing or wrong user name or password") }
     }
@@ -41,7 +42,7 @@ impl Problem {
         }
     }
 
-    /// Nothing was done, and soon it may be.
+    /// The request was not executed, and may succeed if it is retried soon.
     pub fn unavailable(detail: impl Into<String>) -> Problem {
         let header = Some((header::RETRY_AFTER, "1"));
         Problem { header, ..Problem::new(StatusCode::SERVICE_UNAVAILABLE, detail) }

@@ -20,21 +20,21 @@ use crate::client::commands::args::{is, parse_level};
 const PAGE_KEYS_MAX: usize = 10_000;
 const PAGE_KEYS_DEFAULT: usize = 1_000;
 
-/// The parameters of a request, as far as they were given.
+/// The query parameters of a request, with defaults for those that are missing.
 #[derive(Debug, PartialEq)]
 pub struct QueryParams {
     pub db: u8,
-    /// How many there are.
+    /// The number of databases, which limits `db`.
     databases: usize,
     pub levels: Levels,
-    /// In how many milliseconds the value expires.
+    /// The value's time to live, in milliseconds.
     pub ttl_ms: Option<u64>,
     pub prefix: Vec<u8>,
     pub cursor: u64,
     pub keys_max: usize,
 }
 
-/// What must be the case for a write.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precondition {
     Always,
@@ -47,7 +47,8 @@ pub enum Precondition {
 }
 
 impl QueryParams {
-    /// Reads `query`, of a request that may have the parameters of `names`. What it does not say is as in `levels`.
+    /// Parses `query`, which may contain only the parameters `allowed_names`. `levels` are the default
+    /// consistency levels.
     pub fn parse(
         query: Option<&str>,
         names: &[&str],
@@ -59,7 +60,7 @@ impl QueryParams {
             QueryParams { db, databases, levels, ttl_ms, prefix, cursor: 0, keys_max: PAGE_KEYS_DEFAULT };
         for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            // As forms have it.
+            // As in form encoding, `+` stands for a space.
             let value = value.replace('+', " ");
             let value = percent_decoded(&value);
             let text = std::str::from_utf8(&value).unwrap_or_default();
@@ -99,7 +100,7 @@ impl QueryParams {
         Some(())
     }
 
-    /// When the value expires that is written at `now`.
+    /// The expiry time of a value that is written at `now`.
     pub fn expiry(&self, now: UnixMillis) -> Result<Option<UnixMillis>, Problem> {
         let at = |ttl: u64| {
             let at = now.0.checked_add(ttl).filter(|&at| i64::try_from(at).is_ok());
@@ -122,7 +123,7 @@ fn expected(name: &str) -> &'static str {
     }
 }
 
-/// Percent-encoded bytes, as they were.
+/// Decodes percent-encoded `text`.
 pub fn percent_decoded(text: &str) -> Cow<'_, [u8]> {
     percent_decode(text.as_bytes()).into()
 }
@@ -142,7 +143,8 @@ fn parse_etag(etag: &str) -> Option<Version> {
     Some(Version { hlc: Hlc(number(digits.get(..16)?)?), node: number(digits.get(16..)?)? })
 }
 
-/// Whether `If-None-Match` names `current`, what a reader has already; or anything, if it is `*`.
+/// Whether `If-None-Match` is `*` or lists the ETag of `current`, which means that the client's cached value
+/// is current.
 pub fn is_not_modified(headers: &HeaderMap, current: Version) -> bool {
     let etags = headers.get(header::IF_NONE_MATCH).and_then(|etags| etags.to_str().ok()).unwrap_or_default();
     etags
@@ -151,7 +153,7 @@ pub fn is_not_modified(headers: &HeaderMap, current: Version) -> bool {
         .any(|etag| etag == "*" || parse_etag(etag.trim_start_matches("W/")) == Some(current))
 }
 
-/// What `headers` demand of a write.
+/// The precondition that `headers` specify for a write.
 pub fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     if headers.contains_key(header::IF_UNMODIFIED_SINCE) {
         return Err(Problem::bad_request(
@@ -173,14 +175,15 @@ pub fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     }
 }
 
-/// Whether `host`, with or without a port, names no domain but this machine.
+/// Whether `host`, with or without a port, is an IP address or `localhost`.
 pub fn is_ip_or_localhost(host: &str) -> bool {
     let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     let name = name.map_or(host, |(name, _)| name);
     name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-/// The user and password of `Basic`, or of `Bearer password`: without a name the user is `default`.
+/// The user name and password in a `Basic` or `Bearer` authorization header. A bearer token is the password
+/// of the user `default`, which is also the user if the name is empty.
 pub fn credentials(header: &HeaderValue) -> Option<(Vec<u8>, Vec<u8>)> {
     let header = header.as_bytes();
     let (scheme, token) = header.split_at(header.iter().position(|&byte| byte == b' ')?);

@@ -1,15 +1,15 @@
-//! How long calls took, in histograms whose buckets are at most an eighth as wide as their values.
+//! Histograms of command durations, with a relative error of at most one eighth.
 
 use histogram::{AtomicHistogram, Config, Histogram};
 use serde::{Deserialize, Serialize};
 
-/// 2^3 buckets for each doubling, up to 2^32 microseconds: over an hour.
+/// 2^3 buckets per power of two, up to 2^32 microseconds (over an hour).
 const BUCKET_CONFIG: Config = match Config::new(3, 32) {
     Ok(config) => config,
     Err(_) => panic!("the maximum value power must exceed the grouping power"),
 };
 
-/// Takes durations in, without a lock.
+/// A lock-free histogram that records durations.
 pub struct DurationRecorder(AtomicHistogram);
 
 impl Default for DurationRecorder {
@@ -19,7 +19,7 @@ impl Default for DurationRecorder {
 }
 
 impl DurationRecorder {
-    /// Takes in how long a call took.
+    /// Records one duration.
     #[inline]
     pub fn record(&self, micros: u64) {
         // Buckets end just below a power of two, but queries use it as an inclusive bound, so subtract one.
@@ -27,13 +27,13 @@ impl DurationRecorder {
         self.0.increment(value).expect("the histogram covers the range of u32");
     }
 
-    /// What was recorded so far.
+    /// A snapshot of the durations recorded so far.
     pub fn durations(&self) -> DurationHistogram {
         DurationHistogram(self.0.load())
     }
 }
 
-/// Durations at rest.
+/// An immutable histogram of durations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<u32>", try_from = "Vec<u32>")]
 pub struct DurationHistogram(Histogram);
@@ -44,7 +44,8 @@ impl Default for DurationHistogram {
     }
 }
 
-/// The count of each bucket, as other nodes are told those of a few seconds. Sums of them cannot overflow.
+/// The serialized form: the count of each bucket. Nodes exchange histograms of only a few seconds, so `u32`
+/// is enough, and sums of such counts cannot overflow a `u64`.
 impl From<DurationHistogram> for Vec<u32> {
     fn from(durations: DurationHistogram) -> Vec<u32> {
         durations.0.as_slice().iter().map(|count| u32::try_from(*count).unwrap_or(u32::MAX)).collect()
@@ -62,36 +63,36 @@ impl TryFrom<Vec<u32>> for DurationHistogram {
 }
 
 impl DurationHistogram {
-    /// How many there are.
+    /// The number of recorded durations.
     pub fn count(&self) -> u64 {
         self.0.as_slice().iter().sum()
     }
 
-    /// These and `other`.
+    /// The sum of this histogram and `other`.
     pub fn merged(&self, other: &DurationHistogram) -> DurationHistogram {
         DurationHistogram(self.0.wrapping_add(&other.0).expect("all histograms have the same buckets"))
     }
 
-    /// What was recorded since `earlier`.
+    /// The durations recorded since the snapshot `earlier`.
     pub fn since(&self, earlier: &DurationHistogram) -> DurationHistogram {
         DurationHistogram(self.0.wrapping_sub(&earlier.0).expect("all histograms have the same buckets"))
     }
 
-    /// The microseconds that a `fraction` (0 to 1) of all calls did not exceed, rounded up to the end of their bucket; 0
-    /// when there were no calls.
+    /// The duration in microseconds that a `fraction` (0 to 1) of all calls did not exceed, rounded up to the
+    /// end of its bucket; 0 if there were no calls.
     pub fn quantile(&self, fraction: f64) -> u64 {
         let bucket = self.0.quantile_bucket(fraction).expect("a quantile is between 0 and 1");
         bucket.map_or(0, |bucket| bucket.end() + 1)
     }
 
-    /// How many took at most 2^`exponent` microseconds.
+    /// The number of calls that took at most 2^`exponent` microseconds.
     pub fn at_most_power_of_two(&self, exponent: u32) -> u64 {
         let within = self.0.iter().take_while(|bucket| bucket.end() < 1 << exponent);
         within.map(|bucket| bucket.count()).sum()
     }
 
-    /// `(2^k, calls that took at most 2^k)` in microseconds, for the powers between which calls fall: what
-    /// `LATENCY HISTOGRAM` answers.
+    /// The cumulative counts for `LATENCY HISTOGRAM`: `(2^k, calls that took at most 2^k microseconds)`, for
+    /// each power at which the count increases.
     pub fn powers_of_two(&self) -> Vec<(u64, u64)> {
         let counts = (0..=32).map(|exponent| (1 << exponent, self.at_most_power_of_two(exponent)));
         let mut out: Vec<(u64, u64)> = counts.filter(|(_, count)| *count > 0).collect();

@@ -1,39 +1,39 @@
-//! The latency monitor: for each kind of event the spikes of the last seconds, as LATENCY LATEST, HISTORY and DOCTOR
-//! report them.
+//! The latency monitor: the recent latency spikes of each kind of event, for LATENCY LATEST, HISTORY and
+//! DOCTOR.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
 
-/// How many spikes an event keeps, as in Redis.
+/// The number of spikes stored per event, as in Redis.
 const SPIKES_MAX: usize = 160;
 
-/// One spike: the worst of its second.
+/// The highest latency of an event within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spike {
-    /// When, in Unix seconds.
     pub unix_seconds: u64,
-    /// How long, in milliseconds.
     pub duration_ms: u64,
 }
 
-/// What is known of one kind of event.
+/// The latency history of one kind of event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LatencyEvent {
-    /// Its spikes, the oldest first.
+    /// Oldest first.
     pub spikes: VecDeque<Spike>,
-    /// The worst since the last reset, in milliseconds.
+    /// The highest latency since the last reset.
     pub max_ms: u64,
 }
 
-/// The spikes of a node. Locked only for an event at or above `latency-monitor-threshold`.
+/// The latency spikes of a node. The lock is taken only for an event that reaches
+/// `latency-monitor-threshold`.
 #[derive(Debug, Default)]
 pub struct LatencyMonitor {
     events: Mutex<BTreeMap<&'static str, LatencyEvent>>,
 }
 
 impl LatencyMonitor {
-    /// Takes an event of `micros` in, if the threshold (0 = off) says so. Names in use: `command`, `commit`.
+    /// Records an event that took `micros`, if that reaches `threshold_ms` (0 disables the monitor). The
+    /// event names in use are `command` and `commit`.
     #[inline]
     pub fn record(&self, threshold_ms: u64, event: &'static str, micros: u64, unix_seconds: u64) {
         if threshold_ms > 0 && micros >= threshold_ms.saturating_mul(1000) {
@@ -46,7 +46,7 @@ impl LatencyMonitor {
         let event = events.entry(name).or_default();
         event.max_ms = event.max_ms.max(spike.duration_ms);
         match event.spikes.back_mut() {
-            // One a second: the worst.
+            // Keep only the highest spike of each second.
             Some(last) if last.unix_seconds == spike.unix_seconds => {
                 last.duration_ms = last.duration_ms.max(spike.duration_ms);
             }
@@ -57,7 +57,7 @@ impl LatencyMonitor {
         }
     }
 
-    /// All events with their latest spike and the worst, by name: LATENCY LATEST.
+    /// LATENCY LATEST: the name, latest spike and maximum latency of each event, sorted by name.
     pub fn latest(&self) -> Vec<(&'static str, Spike, u64)> {
         let events = self.events.lock();
         let latest = |(name, event): (&&'static str, &LatencyEvent)| {
@@ -66,14 +66,15 @@ impl LatencyMonitor {
         events.iter().filter_map(latest).collect()
     }
 
-    /// The spikes of one event, the oldest first; none for an unknown event: LATENCY HISTORY.
+    /// LATENCY HISTORY: the spikes of one event, oldest first. Empty for an unknown event.
     pub fn history(&self, name: &[u8]) -> Vec<Spike> {
         let events = self.events.lock();
         let event = events.iter().find(|(event, _)| event.as_bytes() == name);
         event.map(|(_, event)| event.spikes.iter().copied().collect()).unwrap_or_default()
     }
 
-    /// Forgets the events named, or all if none is; how many were forgotten: LATENCY RESET.
+    /// LATENCY RESET: removes the events in `names`, or all events if it is empty. Returns the number
+    /// removed.
     pub fn reset(&self, names: &[&[u8]]) -> usize {
         let mut events = self.events.lock();
         let before = events.len();
@@ -81,7 +82,7 @@ impl LatencyMonitor {
         before - events.len()
     }
 
-    /// A report for people: LATENCY DOCTOR. `threshold_ms` is `latency-monitor-threshold`.
+    /// LATENCY DOCTOR: a human-readable report. `threshold_ms` is `latency-monitor-threshold`.
     pub fn doctor(&self, threshold_ms: u64) -> String {
         let events = self.events.lock();
         if threshold_ms == 0 && events.is_empty() {

@@ -1,8 +1,8 @@
 //! Counters and histograms of a node.
 //!
-//! Each worker updates its own counters, without locks or lookups. Readers (INFO, LATENCY, `/metrics`) sum them over
-//! all workers. Counters are monotonic, as Prometheus expects: CONFIG RESETSTAT only records a baseline, which INFO
-//! subtracts and `/metrics` ignores.
+//! Each worker updates its own counters, without locks or lookups. Readers (INFO, LATENCY, `/metrics`) sum
+//! them over all workers. Counters are monotonic, as Prometheus expects: CONFIG RESETSTAT only records a
+//! baseline, which INFO subtracts and `/metrics` ignores.
 
 mod durations;
 pub mod latency;
@@ -58,10 +58,11 @@ pub struct Metrics {
     /// The spikes that LATENCY reports.
     pub latency: LatencyMonitor,
     reset: Mutex<Baseline>,
+    /// When the rates were last computed (in milliseconds), the totals at that time, and the rates.
     rates: Mutex<(u64, ClientTotals, ClientRates)>,
 }
 
-/// What one worker counts.
+/// The counters of one worker.
 struct WorkerCounters {
     is_claimed: AtomicBool,
     commands: Vec<CommandCounters>,
@@ -77,11 +78,11 @@ struct CommandCounters {
     micros: AtomicU64,
     rejected: AtomicU64,
     failed: AtomicU64,
-    /// Made at the first call: most commands are never called.
+    /// Allocated on the first call, because most commands are never called.
     latency: OnceLock<DurationRecorder>,
 }
 
-/// Where the counters stood at CONFIG RESETSTAT.
+/// The values of the counters at the last CONFIG RESETSTAT.
 #[derive(Default)]
 struct Baseline {
     commands: Vec<CommandStats>,
@@ -90,20 +91,20 @@ struct Baseline {
     evicted_keys: u64,
 }
 
-/// What is known of one command.
+/// The statistics of one command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CommandStats {
-    /// Its name; a subcommand's with its container: `config|get`.
+    /// The command's name. A subcommand's name includes its container command: `config|get`.
     pub name: &'static str,
-    /// How often it was executed.
+    /// The number of executions.
     pub calls: u64,
-    /// How long all calls together took, in microseconds, from arrival to answer.
+    /// The total duration of all calls in microseconds, from arrival to reply.
     pub micros: u64,
-    /// How often it was refused before execution: NOAUTH, no cluster yet.
+    /// The number of calls rejected before execution, for example with NOAUTH or before bootstrap.
     pub rejected: u64,
-    /// How often it answered an error.
+    /// The number of calls that returned an error.
     pub failed: u64,
-    /// How long the calls took.
+    /// The distribution of the call durations.
     pub latency: DurationHistogram,
 }
 
@@ -111,41 +112,41 @@ pub struct CommandStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientTotals {
     pub commands: u64,
-    /// Bytes that clients sent.
+    /// Bytes received from clients.
     pub bytes_in: u64,
     /// Bytes sent to clients.
     pub bytes_out: u64,
-    /// Keys that were read and there.
+    /// Reads of keys that existed.
     pub hits: u64,
-    /// Keys that were read and not there.
+    /// Reads of keys that did not exist.
     pub misses: u64,
 }
 
-/// Averages over the last second or more.
+/// Per-second rates, averaged over at least one second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientRates {
-    /// Commands a second.
     pub commands: u64,
-    /// Bytes a second that clients sent.
+    /// Bytes received from clients.
     pub bytes_in: u64,
-    /// Bytes a second sent to clients.
+    /// Bytes sent to clients.
     pub bytes_out: u64,
 }
 
-/// The share of one worker, which alone may write to it: neither cloned nor shared between threads.
+/// One worker's handle to its counters. It is neither `Clone` nor `Sync`, so each counter has a single
+/// writer.
 pub struct WorkerMetrics {
     counters: Arc<WorkerCounters>,
     not_sync: PhantomData<Cell<()>>,
 }
 
-/// Adds to a cell that only one thread writes: a plain load and store, no locked instruction.
+/// Adds to a counter that only one thread writes. A plain load and store avoids a locked instruction.
 #[inline]
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
 }
 
 impl WorkerMetrics {
-    /// Takes an executed command in.
+    /// Records an executed command and its duration.
     #[inline]
     pub fn record(&self, command: &Command, micros: u64) {
         let Some(command_counters) = self.counters.commands.get(command.index()) else { return };
@@ -154,33 +155,33 @@ impl WorkerMetrics {
         command_counters.latency.get_or_init(DurationRecorder::default).record(micros);
     }
 
-    /// Takes a command in that was refused before execution (NOAUTH, no cluster yet).
+    /// Counts a command that was rejected before execution, for example with NOAUTH or before bootstrap.
     pub fn count_rejected(&self, command: &Command) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
             add(&command_counters.rejected, 1);
         }
     }
 
-    /// Takes a command in that answered an error; [`WorkerMetrics::record`] counts its call.
+    /// Counts a command that returned an error. The call itself is counted by [`WorkerMetrics::record`].
     pub fn count_failed(&self, command: &Command) {
         if let Some(command_counters) = self.counters.commands.get(command.index()) {
             add(&command_counters.failed, 1);
         }
     }
 
-    /// Takes bytes in that a client sent.
+    /// Counts bytes received from a client.
     #[inline]
     pub fn add_bytes_in(&self, bytes: usize) {
         add(&self.counters.bytes_in, bytes as u64);
     }
 
-    /// Takes bytes in that were sent to a client.
+    /// Counts bytes sent to a client.
     #[inline]
     pub fn add_bytes_out(&self, bytes: usize) {
         add(&self.counters.bytes_out, bytes as u64);
     }
 
-    /// Takes in that a command has looked for a key to read it, and whether it was there.
+    /// Counts the read of a key as a hit or a miss.
     #[inline]
     pub fn count_lookup(&self, is_hit: bool) {
         add(if is_hit { &self.counters.hits } else { &self.counters.misses }, 1);
@@ -188,7 +189,7 @@ impl WorkerMetrics {
 }
 
 impl Metrics {
-    /// The statistics of a node with so many workers.
+    /// Creates the statistics of a node with `workers` workers.
     pub fn new(workers: usize) -> Metrics {
         let new_counters = || {
             Arc::new(WorkerCounters {
@@ -209,10 +210,10 @@ impl Metrics {
         }
     }
 
-    /// The share of worker `index`.
+    /// Claims the counters of worker `index`.
     ///
     /// # Panics
-    /// When the worker does not exist or has taken its share before: two writers would lose counts.
+    /// If the worker does not exist or has already claimed its counters: two writers would lose counts.
     pub fn worker(&self, index: usize) -> WorkerMetrics {
         let counters = self.per_worker.get(index).expect("every worker has counters");
         let is_claimed = counters.is_claimed.swap(true, Ordering::AcqRel);
@@ -241,7 +242,8 @@ impl Metrics {
         self.errors.lock().iter().map(|(code, count)| (code.clone(), *count)).collect()
     }
 
-    /// The same for `/metrics`, which needs no authentication: codes that scripts have made up are summed as `OTHER`.
+    /// Error replies by code for `/metrics`, which needs no authentication. Custom codes from scripts could
+    /// contain data, so they are summed as `OTHER`.
     pub fn public_errors(&self) -> BTreeMap<&'static str, u64> {
         let mut counts = BTreeMap::new();
         for (code, count) in &*self.errors.lock() {
@@ -251,7 +253,7 @@ impl Metrics {
         counts
     }
 
-    /// The commands that were called or refused since the last CONFIG RESETSTAT, by name.
+    /// The commands that were called or rejected since the last CONFIG RESETSTAT, sorted by name.
     pub fn commands(&self) -> Vec<CommandStats> {
         let reset = self.reset.lock();
         let now = self.commands_since_start();
@@ -276,13 +278,14 @@ impl Metrics {
         }
     }
 
-    /// Keys that were swept, and that were evicted, since the last CONFIG RESETSTAT.
+    /// The numbers of expired and of evicted keys since the last CONFIG RESETSTAT.
     pub fn expired_and_evicted(&self, ControlStatus { sweep, eviction, .. }: &ControlStatus) -> (u64, u64) {
         let reset = self.reset.lock();
         (sweep.swept.saturating_sub(reset.expired_keys), eviction.evicted.saturating_sub(reset.evicted_keys))
     }
 
-    /// Averages between now and the last call that was at least a second ago. `now_ms` is any clock that only grows.
+    /// The average rates since they were last computed. They are recomputed at most once a second. `now_ms`
+    /// comes from any monotonic clock.
     pub fn rates(&self, now_ms: u64) -> ClientRates {
         let mut last = self.rates.lock();
         let (earlier_ms, earlier, rates) = *last;
@@ -301,7 +304,8 @@ impl Metrics {
         rates
     }
 
-    /// CONFIG RESETSTAT, while the control plane has this `status`.
+    /// CONFIG RESETSTAT: makes the current values the new baseline. `status` provides the expiry and eviction
+    /// counts.
     pub fn reset(&self, status: &ControlStatus) {
         let mut reset = self.reset.lock();
         reset.commands = self.commands_since_start();
@@ -311,7 +315,7 @@ impl Metrics {
         self.errors.lock().clear();
     }
 
-    /// All commands in the order of the table, since the start.
+    /// The statistics of all commands since startup, in the order of the command table.
     pub fn commands_since_start(&self) -> Vec<CommandStats> {
         let sum = |command: &Command| {
             let mut sum = CommandStats { name: command.name, ..CommandStats::default() };
@@ -323,7 +327,7 @@ impl Metrics {
         table::all().iter().map(sum).collect()
     }
 
-    /// Sums since the start.
+    /// Sums since startup.
     pub fn totals_since_start(&self) -> ClientTotals {
         let mut totals = ClientTotals::default();
         for counters in &self.per_worker {

@@ -1,6 +1,8 @@
-//! The whole cluster, seen from any node: its [`overview`], made of a [`report`] of each node; `GYRE ALL`; [`monitor`].
+//! Cluster-wide monitoring from any node: the [`overview`], which combines a [`report`] from each node,
+//! `GYRE ALL`, and [`monitor`].
 //!
-//! The node that receives the request queries all others over the existing peer links. Data is collected only on demand.
+//! The node that receives the request queries all others over the existing peer links. Data is collected only
+//! on demand.
 
 pub mod monitor;
 pub mod overview;
@@ -19,18 +21,18 @@ use crate::client::connections::Connections;
 use crate::client::{rpc, table, transaction_request};
 use crate::worker::Worker;
 
-/// Begins every question of this module to another node. One of the next three follows.
+/// The first argument of every monitoring RPC. The second is one of the next three constants.
 pub const MONITORING_RPC: &[u8] = b"see";
 const REPORT_REQUEST: &[u8] = b"report";
-/// Followed by the protocol of the reply, and a command.
+/// Followed by the RESP version of the reply, and the command to run.
 const COMMAND_REQUEST: &[u8] = b"command";
-/// Followed by the name of a monitor.
+/// Followed by the ID of a `MONITOR` client.
 const LINES_REQUEST: &[u8] = b"lines";
 
-/// How long a node is waited for.
+/// How long to wait for a node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `GYRE ALL command …`: the address of each node, and what it answers.
+/// `GYRE ALL command …`: runs the command on every node, and returns a map from node addresses to replies.
 pub async fn run_on_all_nodes(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let inner_args = args.args().from(2);
     let name = match table::resolve(inner_args) {
@@ -52,7 +54,8 @@ pub async fn run_on_all_nodes(cx: &CommandContext, args: &Arguments) -> CommandR
     Ok(Reply::Map(responses.collect()))
 }
 
-/// All members in the order of their addresses, this node among them, and what each answers in time.
+/// Sends `request` to all members, including this node. Returns them sorted by address, each with its
+/// response, or `None` if it has not responded in time.
 async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member, Option<Vec<u8>>)> {
     let local_node = cx.node();
     let mut members = match (**local_node.topology.load()).as_ref() {
@@ -75,7 +78,7 @@ async fn query_all_nodes(cx: &CommandContext, request: &[&[u8]]) -> Vec<(Member,
     join_all(members.into_iter().map(query)).await
 }
 
-/// What this node answers to [`query_all_nodes`]: nothing, if it does not know the question.
+/// This node's response to a request from [`query_all_nodes`]. It is empty if the request type is unknown.
 pub async fn handle_request(
     worker: &Rc<Worker>,
     connections: &Rc<Connections>,

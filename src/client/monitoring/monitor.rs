@@ -1,8 +1,8 @@
-//! `MONITOR`: what the clients of all nodes send.
+//! `MONITOR`: streams the commands that the clients of all nodes send.
 //!
-//! A monitor polls every node for new lines, and a node buffers lines for each monitor that has polled recently. No
-//! registration is therefore needed when nodes or monitors come and go. Pub/sub is not used, because any client that may
-//! subscribe to `*` could then read the commands.
+//! A monitor polls every node for new lines, and a node buffers lines for each monitor that has polled
+//! recently. No registration is therefore needed when nodes or monitors come and go. Pub/sub is not used,
+//! because any client that may subscribe to `*` could then read the commands.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -23,15 +23,16 @@ use crate::worker::Tick;
 use crate::worker::node::{Node, wall_us};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A monitor that has not fetched for so long is gone. It may have waited for another node meanwhile.
+/// A monitor's buffer is freed if it has not polled for this long. The timeout is generous, because a poll
+/// may be delayed by another node.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// With so much waiting for a monitor further commands are only counted.
+/// Once a monitor's buffer has this size, further commands are dropped and only counted.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
-/// The monitors that fetch from this node, by name.
+/// The buffers of the monitors that poll this node, by monitor ID.
 #[derive(Default)]
 pub struct Monitors {
-    /// All that a command looks at while there are none.
+    /// Whether there are any monitors. Lets commands skip the lock if there are none.
     is_active: AtomicBool,
     buffers: Mutex<HashMap<Vec<u8>, MonitorBuffer>>,
 }
@@ -44,7 +45,7 @@ struct MonitorBuffer {
 }
 
 impl Monitors {
-    /// The lines since monitor `monitor_id` has fetched last, as they are sent to it.
+    /// Removes and returns the RESP-encoded lines that were buffered for `monitor_id` since its last poll.
     pub(super) fn take(&self, monitor_id: &[u8], node: &Node) -> Vec<u8> {
         let MonitorBuffer { mut lines, dropped, .. } = self.swap_buffer(monitor_id, node.now().mono);
         if dropped > 0 {
@@ -77,7 +78,7 @@ impl Monitors {
     }
 }
 
-/// `MONITOR`. Answers once all nodes that are up write down what they are sent.
+/// `MONITOR`. Replies once all live nodes have started to buffer their commands.
 pub async fn monitor(cx: &CommandContext) -> CommandResult {
     let monitor_id = rand::random();
     let current_id = cx.with_immediate_context(|cx| {
@@ -113,7 +114,7 @@ async fn stream_lines(cx: CommandContext, monitor_id: u64) {
     }
 }
 
-/// What waits at all nodes, in the order of its times.
+/// Polls all nodes for their buffered lines, and returns them sorted by timestamp.
 async fn fetch(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
     let responses = query_all_nodes(cx, &[MONITORING_RPC, LINES_REQUEST, &monitor_id.to_le_bytes()]).await;
     let responses = responses.iter().filter_map(|(_, lines)| lines.as_ref());
@@ -124,7 +125,7 @@ async fn fetch(cx: &CommandContext, monitor_id: u64) -> Vec<u8> {
 }
 
 impl Session {
-    /// Takes a request, and shows it to monitors.
+    /// Dispatches a request, and reports it to the monitors if it has started.
     #[inline]
     pub(in crate::client) fn dispatch_monitored(&mut self, args: Args<'_>, tick: &mut Tick<'_>) -> Dispatch {
         let outcome = self.dispatch(args, tick);
@@ -136,7 +137,7 @@ impl Session {
         outcome
     }
 
-    /// As in Redis, neither what is unknown or forbidden is shown, nor administration.
+    /// As in Redis, unknown, forbidden and administrative commands are not reported.
     #[cold]
     fn send_to_monitors(&self, args: Args<'_>, now: MonoMicros) {
         let Ok(command) = table::resolve(args) else { return };
@@ -150,7 +151,7 @@ impl Session {
     }
 }
 
-/// A simple string in the format of Redis.
+/// Formats a command as a RESP simple string, like Redis's `MONITOR`.
 fn line(unix_us: u64, db: u8, client: impl Display, args: &[Vec<u8>]) -> Vec<u8> {
     let mut line =
         format!("+{}.{:06} [{db} {client}]", unix_us / 1_000_000, unix_us % 1_000_000).into_bytes();

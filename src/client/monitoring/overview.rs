@@ -1,4 +1,4 @@
-//! `GYRE OVERVIEW` and `/overview`: the reports of all nodes, added up. The page and `gyre top` show it.
+//! `GYRE OVERVIEW` and `/overview`: aggregates the reports of all nodes, for the web page and `gyre top`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,22 +18,22 @@ use crate::worker::node::Node;
 /// How many hot keys and slow commands are shown.
 const ENTRIES_MAX: usize = 10;
 
-/// The cluster at one moment.
+/// A snapshot of the cluster.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Overview {
     pub cluster: String,
-    /// The health of the node that was asked, and why.
+    /// The health state of the queried node, which `reason` explains.
     pub state: String,
     pub reason: String,
     pub warnings: Vec<String>,
     pub replicas: usize,
-    /// How the ring changes, if it does.
+    /// A description of the ring transition in progress, if any.
     pub transition: Option<String>,
-    /// Runs of slots: the first, the last, and which of `nodes` is their primary.
+    /// Slot ranges: the first slot, the last slot, and the index of their primary in `nodes`.
     pub ring: Vec<(u16, u16, usize)>,
     pub nodes: Vec<NodeOverview>,
     pub traffic: TrafficStats,
-    /// By name, the most frequent first.
+    /// Each command's name and traffic, the most frequent first.
     pub commands: Vec<(String, TrafficStats)>,
     pub hot_keys: Vec<HotKeyStats>,
     /// The newest first.
@@ -47,18 +47,18 @@ pub struct NodeOverview {
     pub address: String,
     pub rack: Option<String>,
     pub version: String,
-    /// What is wrong with it, such as `down`; else what it is to the ring, such as `active`.
+    /// The node's problem if it has one, such as `down`. Otherwise its membership state, such as `active`.
     pub state: String,
-    /// Of how many slots it is a replica.
+    /// The percentage of slots for which the node is a replica.
     pub ownership_percent: f64,
-    /// How much it has of what a change of the ring gives it, until that is all.
+    /// The node's streaming progress in a ring transition; `None` if it has nothing left to receive.
     pub streamed_percent: Option<u64>,
     pub traffic: TrafficStats,
-    /// `None`: it has not answered.
+    /// `None` if the node has not responded.
     pub load: Option<NodeLoad>,
 }
 
-/// How many calls there are, and how long they take.
+/// Call rates and latency percentiles.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficStats {
     pub per_second: f64,
@@ -72,7 +72,7 @@ pub async fn overview(cx: &CommandContext) -> CommandResult {
     Ok(Reply::verbatim(json(cx).await))
 }
 
-/// Asks all nodes. Answers an [`Overview`].
+/// Queries all nodes, and returns an [`Overview`] as JSON.
 pub async fn json(cx: &CommandContext) -> Vec<u8> {
     let responses = query_all_nodes(cx, &[MONITORING_RPC, REPORT_REQUEST]).await;
     let (local_node, ring, health) = (cx.node(), cx.node().ring(), health::of(cx.node()));
@@ -135,7 +135,8 @@ impl NodeOverview {
 }
 
 impl TrafficStats {
-    /// Quantiles cannot be added, so histograms are. Commands that are asked to wait have no part in them.
+    /// Sums the rates, and computes the percentiles from the merged histograms, because percentiles cannot be
+    /// added. Blocking commands, which wait on purpose, are excluded from the percentiles.
     fn aggregate<'a>(all: impl IntoIterator<Item = &'a CommandTraffic>) -> TrafficStats {
         let (mut sum, mut durations) = (TrafficStats::default(), DurationHistogram::default());
         for calls in all {
@@ -213,7 +214,7 @@ mod tests {
     #[test]
     fn hot_key_rates_are_summed_over_all_nodes() {
         let hot_key = |reads_per_second| HotKeyStats {
-            key: "cut".into(),
+            key: "truncated name".into(),
             db: 0,
             reads_per_second,
             writes_per_second: 0,

@@ -1,4 +1,5 @@
-//! What one node says of itself for the [overview](super::overview). It travels as JSON, so fields may be added.
+//! One node's report for the [overview](super::overview). It is sent as JSON, so fields can be added without
+//! breaking other versions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ const WINDOW_MIN: Duration = Duration::from_millis(900);
 const WINDOW_MAX: Duration = Duration::from_secs(10);
 /// The sampling interval if there is no recent sample.
 const INITIAL_WINDOW: Duration = Duration::from_millis(200);
-/// How many hot keys and slow commands a node tells.
+/// The maximum number of hot keys, and of slow commands, in a report.
 const ENTRIES_MAX: usize = 32;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -28,12 +29,12 @@ pub(super) struct NodeReport {
     pub load: NodeLoad,
     pub warnings: Vec<String>,
     pub commands: Vec<CommandTraffic>,
-    /// With their hashes: long names are cut.
+    /// Each with the hash of its key, which identifies it even if a long name was truncated.
     pub hot_keys: Vec<(u64, HotKeyStats)>,
     pub slow_commands: Vec<SlowCommand>,
 }
 
-/// What a node uses, and what it is behind with.
+/// A node's resource usage and replication backlog.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeLoad {
@@ -42,16 +43,17 @@ pub struct NodeLoad {
     /// 100 is one core.
     pub cpu_percent: f64,
     pub memory_bytes: u64,
-    /// In table files and memtables: about what the disk holds.
+    /// The size of SST files and memtables, which approximates the disk usage.
     pub data_bytes: u64,
     pub disk_free_bytes: u64,
-    /// Keys that others have missed, once for each of them.
+    /// The number of hints: a key counts once for each node that has missed it.
     pub hints: u64,
-    /// The longest that a slot was not compared; `None` without other replicas.
+    /// The time since the least recently repaired slot completed anti-entropy; `None` if there are no other
+    /// replicas.
     pub repair_age_seconds: Option<u64>,
 }
 
-/// The calls of one command, of late.
+/// The recent calls of one command.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct CommandTraffic {
     pub name: String,
@@ -60,7 +62,7 @@ pub(super) struct CommandTraffic {
     pub durations: DurationHistogram,
 }
 
-/// A key that is asked for often.
+/// A frequently accessed key.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct HotKeyStats {
     pub key: String,
@@ -161,7 +163,7 @@ impl Sample {
     fn since(&self, earlier: &Sample) -> NodeRates {
         let rate = |count: u64| count as f64 / self.at.duration_since(earlier.at).as_secs_f64();
         let cpu_ms = |sample: &Sample| sample.process.user_millis + sample.process.system_millis;
-        // To look is no traffic.
+        // Exclude `GYRE OVERVIEW`, so that monitoring does not show up as traffic.
         let changed = self.commands.iter().zip(&earlier.commands);
         let changed = changed.filter(|(now, earlier)| now != earlier && now.name != "gyre|overview");
         let commands = changed.map(|(now, earlier)| now.since(earlier)).map(|stats| CommandTraffic {
@@ -178,7 +180,7 @@ impl Sample {
     }
 }
 
-/// A client's bytes as text that does nothing to a terminal.
+/// Escapes a client's bytes, so that they are safe to print on a terminal.
 fn printable(bytes: &[u8]) -> String {
     let chunks = bytes.utf8_chunks();
     chunks

@@ -147,7 +147,7 @@ fn no_command_begins_while_replies_wait_for_an_earlier_one() {
     while pipeline.has_capacity() {
         pipeline.write_immediate(|out| out.push(b'x'));
     }
-    assert!(pipeline.slots.len() < REPLY_BYTES_MAX / 32, "the commands themselves count, too");
+    assert!(pipeline.slots.len() < REPLY_BYTES_MAX / 32, "the size of each reply slot is counted too");
     complete(&mut pipeline, first, "");
     assert!(pipeline.has_capacity());
     assert_eq!(pipeline.slot_bytes, 0);
@@ -172,7 +172,7 @@ fn replies_are_expected_to_be_as_long_as_the_last_ones() {
     }
     assert_eq!(pipeline.slot_bytes, 0);
     assert!((EXPECTED_BYTES_MIN..EXPECTED_BYTES_START).contains(&pipeline.expected_bytes));
-    // One whose size is known counts for no more.
+    // A reply whose size is known is counted with exactly that size.
     pipeline.begin(PendingCommand { render: ReplyShape::Value, ..pending(1, Access::Read) });
     pipeline.expect(7);
     assert_eq!(pipeline.slot_bytes, 7);

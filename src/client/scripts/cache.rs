@@ -6,19 +6,19 @@ use lru::LruCache;
 
 /// The number of scripts from EVAL that a node keeps, as in Redis 7.4.
 pub const EVALUATED_MAX: usize = 500;
-/// The total length of the texts in each of the two parts of the cache.
+/// The maximum total size of the scripts in each of the cache's two partitions.
 const PART_BYTES_MAX: usize = 64 << 20;
 
-/// How a script became known.
+/// The command that introduced a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provenance {
-    /// By EVAL. It exists only in the caches of nodes, and is lost once all of them have evicted it.
+    /// EVAL. The script exists only in the caches of nodes, and is lost once all of them have evicted it.
     Evaluated,
-    /// By SCRIPT LOAD. It is stored in the cluster, and is read again after an eviction.
+    /// SCRIPT LOAD. The script is stored in the cluster, and is read again after an eviction.
     Loaded,
 }
 
-/// Scripts that have compiled. The least recently used ones are evicted.
+/// An LRU cache of scripts that have compiled successfully, with one partition for each [`Provenance`].
 pub struct ScriptCache {
     evaluated: Part,
     loaded: Part,
@@ -40,7 +40,7 @@ impl Default for ScriptCache {
 }
 
 impl ScriptCache {
-    /// Empties the cache if a SCRIPT FLUSH at `flushed_at` is new to it.
+    /// Empties the cache, unless it already reflects the SCRIPT FLUSH at `flushed_at`.
     pub fn apply_flush(&mut self, flushed_at: Hlc) {
         if self.flushed_at < flushed_at {
             *self = ScriptCache { flushed_at, evictions: self.evictions, ..ScriptCache::default() };
@@ -87,7 +87,8 @@ impl Part {
         Part { sources: LruCache::unbounded(), bytes: 0 }
     }
 
-    /// Adds `source`, and returns the number of scripts evicted to stay within `count_max` and [`PART_BYTES_MAX`].
+    /// Adds `source`, and returns the number of scripts evicted to stay within `count_max` and
+    /// [`PART_BYTES_MAX`].
     fn insert(&mut self, source: &ScriptSource, count_max: usize) -> u64 {
         if self.sources.put(source.sha(), source.clone()).is_none() {
             self.bytes += size_bytes(source);
@@ -107,7 +108,7 @@ impl Part {
     }
 }
 
-/// The memory that a cached script takes, in bytes, approximately.
+/// The approximate memory usage of a cached script, in bytes.
 fn size_bytes(source: &ScriptSource) -> usize {
     const ENTRY_BYTES: usize = 128;
     source.text().len() + ENTRY_BYTES

@@ -23,7 +23,8 @@ const TIME_SLICE: Duration = Duration::from_millis(2);
 pub struct Interpreters {
     idle: RefCell<Vec<Interpreter>>,
     permits: Semaphore,
-    /// Held while a script yields, so that one event-loop iteration resumes one long script and not all of them.
+    /// Held while a script yields, so that one event-loop iteration resumes one long script and not all of
+    /// them.
     yielding: Mutex<()>,
 }
 
@@ -57,9 +58,10 @@ impl Interpreters {
     }
 }
 
-/// Runs `call` to its end. `execute` runs each command that the script calls.
+/// Runs `call` until it ends. `execute` runs each command that the script calls.
 ///
-/// A script that is [stopped](super::running::StopReason) ends with an error, and aborts the transaction of `cx`.
+/// A script that is [stopped](super::running::StopReason) ends with an error, and its writes in the
+/// transaction of `cx` are discarded.
 ///
 /// # Errors
 /// No interpreter could be created.

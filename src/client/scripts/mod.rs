@@ -1,8 +1,8 @@
-//! Scripts and functions: where their texts are, and how they run.
+//! Storage and execution of Lua scripts and functions.
 //!
-//! A script runs on the worker that runs its transaction ([`drive`]). [`sources`] finds its text, and [`running`]
-//! lists it so that it can be stopped from any node. Function libraries are a hash in a database that no client can
-//! select.
+//! A script runs on the worker that runs its transaction ([`runner`]). [`sources`] finds its text, and
+//! [`running`] registers it so that it can be stopped from any node. Function libraries are stored as a hash
+//! in a database that no client can select.
 
 mod cache;
 mod drive;
@@ -32,16 +32,16 @@ use crate::client::table::{self, Handler};
 use crate::client::transaction_request;
 use crate::worker::node::Node;
 
-/// Where the texts of functions are, and those of scripts, by their SHA-1.
+/// The internal databases for function libraries, and for scripts (keyed by their SHA-1).
 pub const FUNCTIONS_DB: u8 = 254;
 pub const SCRIPTS_DB: u8 = 255;
 
-/// Whether database `db` has keys of clients.
+/// Whether `db` is a database for clients, rather than an internal one.
 pub fn is_client_db(db: u8) -> bool {
     db < FUNCTIONS_DB
 }
 
-/// A library has so long to register its functions.
+/// The time limit for a library to register its functions.
 const LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
@@ -81,7 +81,7 @@ pub async fn run(
     }
 }
 
-/// The functions of a library.
+/// Loads `library`, and returns the functions that it registers.
 pub async fn functions_of(
     cx: &CommandContext,
     library: ScriptSource,
@@ -101,7 +101,7 @@ async fn check(cx: &CommandContext, source: &ScriptSource) -> Result<(), Command
         .map(|_| ())
 }
 
-/// What `ended` gives, if it is no error.
+/// The reply of a finished script, or its error.
 fn result(ended: ScriptOutput) -> Result<Reply, CommandError> {
     match ended.result {
         Ok(Reply::Error(error)) => Err(CommandError::Text(error)),
@@ -110,12 +110,12 @@ fn result(ended: ScriptOutput) -> Result<Reply, CommandError> {
     }
 }
 
-/// The answer to commands of what is only looked at.
+/// Rejects commands from code that is only being compiled or loaded.
 async fn reject_call(_: Vec<Vec<u8>>) -> Reply {
     Reply::error("ERR redis.call can only be called inside a script invocation")
 }
 
-/// Whether the user of the script may send the request `args`.
+/// `redis.acl_check_cmd`: whether the script's user may run the command `args`.
 fn may_call(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
     let arguments: Arguments = args.iter().collect();
     let Some(command) = table::find_by_args(arguments.args()) else {
@@ -125,7 +125,7 @@ fn may_call(cx: &CommandContext, args: &[Vec<u8>]) -> Reply {
     if may_call { Reply::Integer(1) } else { Reply::Null }
 }
 
-/// Does what a script calls.
+/// Executes a command that a script calls.
 async fn call_command(
     cx: &CommandContext,
     args: &[Vec<u8>],
@@ -162,7 +162,7 @@ async fn call_command(
     if is_read_only && command.flags.contains("write") {
         return Reply::error("ERR Write commands are not allowed from read-only scripts.");
     }
-    // As in Redis, one that has begun to write is not stopped half way.
+    // As in Redis, `max-data` does not interrupt a script that has already written.
     if !has_written.get() && is_rejected_by_max_data(cx.node(), command) {
         return Reply::error(MAX_DATA_EXCEEDED);
     }
@@ -170,25 +170,26 @@ async fn call_command(
     transaction_request::run_command(cx, command, &arguments).await
 }
 
-/// Kept by name: what a node has read of all libraries.
+/// A worker's parsed copy of all function libraries, sorted by name.
 #[derive(Default)]
 pub struct Libraries {
-    /// The digest of what they were read from.
+    /// The digest of the record that the libraries were parsed from.
     digest: u64,
     pub all: Vec<LoadedLibrary>,
 }
 
-/// Functions that were loaded together.
+/// A function library: its source code and the functions that it registers.
 pub struct LoadedLibrary {
     pub name: String,
     pub source: ScriptSource,
     pub functions: Vec<FunctionInfo>,
 }
 
-/// All libraries as they are now.
+/// The current function libraries. They are parsed again only if their record has changed.
 pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandError> {
     let outside = cx.outside_transaction();
-    // A transaction sees what it has loaded itself. Else they are no part of it: all that call functions would hold each other up.
+    // A transaction sees the libraries that it has loaded itself. Otherwise they are read outside the
+    // transaction, because all transactions that call functions would conflict on this key.
     let uncommitted = cx.transaction().and_then(|uncommitted| {
         uncommitted.write_set.borrow().get(KeyRef::new(FUNCTIONS_DB, LIBRARIES)).cloned()
     });
@@ -217,5 +218,5 @@ pub async fn libraries(cx: &CommandContext) -> Result<Rc<Libraries>, CommandErro
     Ok(loaded)
 }
 
-/// The hash that has the text of each library by its name.
+/// The key of the hash that maps library names to source code.
 pub const LIBRARIES: &[u8] = b"libraries";

@@ -22,12 +22,12 @@ pub enum ScriptRequest {
     Cache { source: ScriptSource, flushed_at: Hlc },
     /// Replies with the text of a cached script.
     Fetch { sha: Sha, flushed_at: Hlc },
-    /// Kills all running scripts, and replies with a byte if there was one.
+    /// Kills all running scripts. The reply is one byte if there were any.
     KillAll,
-    /// Kills the slow scripts of a job whose client has disconnected.
+    /// Kills the slow scripts of a transaction whose client has disconnected.
     KillAbandoned { txn_id: u64 },
-    /// Replies with the [longest-running](super::running::RunningScripts::longest) script: the milliseconds since its
-    /// start in 8 bytes, big-endian, and its name.
+    /// Replies with the [longest-running](super::running::RunningScripts::longest) script: the milliseconds
+    /// since its start in 8 bytes, big-endian, and its name.
     Longest,
 }
 
@@ -51,7 +51,7 @@ impl ScriptRequest {
         rpc::call(worker, node, &[Self::NAME, kind, bytes], [number]).await
     }
 
-    /// Reads what [`ScriptRequest::send`] has sent; `None` if it is malformed.
+    /// Decodes a request that [`ScriptRequest::send`] has sent. Returns `None` if it is malformed.
     pub fn decode(args: Args<'_>) -> Option<ScriptRequest> {
         let (bytes, number) = (args.arg(2), integer(args.arg(3))?.cast_unsigned());
         match args.arg(1) {
@@ -88,7 +88,8 @@ impl ScriptRequest {
         }
     }
 
-    /// Executes the request on this node and on all others that are up. Returns the replies that are not empty.
+    /// Executes the request on this node and on all others that are up. Returns the replies that are not
+    /// empty.
     pub async fn broadcast(&self, cx: &CommandContext) -> Vec<Vec<u8>> {
         let local = self.serve(cx.node(), &cx.shared().scripts);
         let others = rpc::peers(cx.node()).into_iter().map(|node| self.send(cx.worker(), node));

@@ -12,10 +12,10 @@ use super::ScriptRequest;
 use crate::client::commands::CommandContext;
 use crate::client::transaction_request::TransactionRequest;
 
-/// A script may run this long after its start even if its client has disconnected, because some clients send a
-/// command and close the connection without waiting for the reply.
+/// A script may run this long after its start even if its client has disconnected, because some clients send
+/// a command and close the connection without waiting for the reply.
 pub const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// The interval at which the client of a slow job is checked.
+/// The interval at which a slow transaction checks whether its client has disconnected.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a script is stopped. Its writes are discarded.
@@ -48,7 +48,7 @@ pub struct RunningScript {
     sha: Sha,
     /// The name of the function, if it is one.
     function: Option<String>,
-    /// The id of its [`TransactionRequest`].
+    /// The ID of its [`TransactionRequest`].
     txn_id: u64,
     pub started: Instant,
     /// Set by any thread to stop the script at its next step.
@@ -66,7 +66,7 @@ impl RunningScript {
 #[derive(Default)]
 pub struct RunningScripts(Mutex<Slab<Arc<RunningScript>>>);
 
-/// Lists a script until it is dropped.
+/// Keeps a script in [`RunningScripts`] until this guard is dropped.
 pub struct Registration<'a> {
     all: &'a RunningScripts,
     index: usize,
@@ -80,7 +80,7 @@ impl Drop for Registration<'_> {
 }
 
 impl RunningScripts {
-    /// Lists `code`, which starts now as a part of the job `txn_id`.
+    /// Registers `code`, which starts now as part of the transaction `txn_id`.
     pub fn register(&self, code: &ScriptCode, txn_id: u64) -> Registration<'_> {
         let (sha, function) = match code {
             ScriptCode::Script(source) | ScriptCode::Check(source) | ScriptCode::Library(source) => {
@@ -93,7 +93,7 @@ impl RunningScripts {
         Registration { all: self, index: self.0.lock().insert(Arc::clone(&script)), script }
     }
 
-    /// Stops all scripts, and returns whether there was one.
+    /// Stops all scripts, and returns whether there were any.
     pub fn kill_all(&self) -> bool {
         let all = self.0.lock();
         all.iter().for_each(|(_, script)| _ = script.stop.set(StopReason::Killed));
@@ -117,8 +117,8 @@ impl RunningScripts {
     }
 }
 
-/// Watches the client of `cx` while `txn` runs. Once the client has disconnected, stops the job's slow scripts on
-/// whichever node they run. Never returns; drop the future when the job ends.
+/// Watches the client of `cx` while `txn` runs. Once the client has disconnected, stops the transaction's
+/// slow scripts on whichever node they run. Never returns; drop the future when the transaction ends.
 pub async fn stop_when_abandoned(cx: &CommandContext, txn: &TransactionRequest) -> Infallible {
     if txn.runs_scripts() {
         tokio::time::sleep(SLOW_AFTER).await;
@@ -134,7 +134,7 @@ async fn watch_client(cx: &CommandContext, txn_id: u64) {
     }
     drop(watched);
     loop {
-        // The job may still be queued, or run another script next.
+        // Keep repeating, because the transaction may still be queued, or may run another script next.
         ScriptRequest::KillAbandoned { txn_id }.broadcast(cx).await;
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
     }

@@ -1,8 +1,8 @@
 //! Finds the text of a script on whichever node needs it.
 //!
-//! SCRIPT LOAD stores a script in the cluster, as a key of [`SCRIPTS_DB`]. EVAL writes nothing to disk: the node that
-//! runs the script caches it, and sends it to the replicas of that key so that it survives the loss of the node.
-//! EVALSHA looks in the local cache, then in the cluster, then in the caches of all other nodes.
+//! SCRIPT LOAD stores a script in the cluster, as a key of [`SCRIPTS_DB`]. EVAL writes nothing to disk: the
+//! node that runs the script caches it, and sends it to the replicas of that key so that it survives the loss
+//! of the node. EVALSHA looks in the local cache, then in the cluster, then in the caches of all other nodes.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -18,10 +18,10 @@ use crate::client::access::MAX_DATA_EXCEEDED;
 use crate::client::commands::{CommandContext, CommandError};
 use crate::client::rpc;
 
-/// The script that EVAL has sent, which EVALSHA finds from now on.
+/// Compiles and caches the script of an EVAL, so that EVALSHA finds it from now on.
 ///
 /// # Errors
-/// It does not compile. Nothing is cached then.
+/// The script does not compile. Nothing is cached then.
 pub async fn evaluated(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, CommandError> {
     let flushed_at = match lookup(cx, Sha::of(text)) {
         Ok(source) => return Ok(source),
@@ -56,7 +56,7 @@ pub async fn load(cx: &CommandContext, text: &[u8]) -> Result<ScriptSource, Comm
     Ok(source)
 }
 
-/// The script whose SHA-1 is `digits`; `None` if no node that is up knows it.
+/// The script with the hexadecimal SHA-1 `sha_hex`; `None` if no live node has it.
 ///
 /// # Errors
 /// No node has it cached, and the stored scripts cannot be read.

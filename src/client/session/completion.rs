@@ -1,4 +1,4 @@
-//! How a command that was under way ends: its reply, and what is counted of it.
+//! The completion of a command: writes its reply, and updates the metrics and the slow log.
 
 use gyre_cluster::outcome::Outcome;
 use gyre_cluster::receipt::Receipt;
@@ -13,7 +13,7 @@ use crate::client::{slowlog, tracking};
 use crate::worker::Tick;
 
 impl Session {
-    /// Hands the outcome of operation `first` in, which may be that of several commands.
+    /// Completes the operation that starts at `first_sequence`, which may be a batch of several commands.
     pub fn complete(&mut self, first: u32, outcome: &Outcome, receipt: Option<Receipt>, tick: &mut Tick<'_>) {
         if let Some(lookup) = self.take_lookup(first) {
             return self.complete_lookup(lookup, outcome, tick);
@@ -33,13 +33,15 @@ impl Session {
         tick: &mut Tick<'_>,
     ) {
         if let Some((command, started_us)) = self.pipeline.complete(sequence, outcome, tick.now.wall.0) {
-            // Only here is the outcome known to be this connection's, and not that of a closed one with the same index.
+            // Only here is the outcome known to be this connection's, and not that of a closed one with the
+            // same index.
             if let Some(receipt) = receipt {
                 self.acknowledgements.add(receipt);
             }
             let micros = self.record(command, started_us, tick);
             if slowlog::is_slow(tick.config, micros) {
-                // Its arguments are gone: to keep them would cost every hot command time, and few are slow.
+                // The fast path does not keep arguments: that would slow down every command, and few are
+                // slow.
                 let args = [command.name.to_uppercase().into_bytes(), slowlog::ARGUMENTS_OMITTED.to_vec()];
                 self.log_slow(micros, args.iter().map(Vec::as_slice), tick);
             }
@@ -59,7 +61,7 @@ impl Session {
         }
     }
 
-    /// Hands the reply of asynchronous command `sequence` in.
+    /// Completes command `sequence`, which ran as a task, with `reply`.
     pub fn complete_reply(
         &mut self,
         sequence: u32,
@@ -68,7 +70,7 @@ impl Session {
         arguments: &Arguments,
         tick: &mut Tick<'_>,
     ) {
-        // Nothing else is under way then.
+        // A subscription change runs alone, so if one was in flight, it is this command.
         self.is_subscribing = false;
         let write = |writer: &mut Writer<'_>| {
             reply.write(writer);
@@ -80,7 +82,8 @@ impl Session {
         self.complete_with(sequence, write, error, arguments, tick);
     }
 
-    /// Answers command `sequence`, which had these `arguments`, by what `write` says. That may be an `error`.
+    /// Completes command `sequence` with the reply that `write` produces. `error` is the reply's text if it
+    /// is an error, and `arguments` are for the slow log.
     pub(in crate::client) fn complete_with(
         &mut self,
         sequence: u32,
@@ -101,7 +104,7 @@ impl Session {
         }
     }
 
-    /// Takes the end of a command into the statistics. Answers how many microseconds it took.
+    /// Records a completed command in the metrics, and returns its duration in microseconds.
     pub(super) fn record(&self, command: &Command, started_us: u64, tick: &Tick<'_>) -> u64 {
         let micros = tick.now.mono.0.saturating_sub(started_us);
         self.connections.metrics.record(command, micros);
@@ -111,7 +114,7 @@ impl Session {
         micros
     }
 
-    /// Takes a command into the statistics that answered an error.
+    /// Counts a command that returned the error `text`.
     pub(super) fn count_failure(&self, command: &Command, text: &str) {
         self.connections.metrics.count_failed(command);
         self.connections.shared.metrics.count_error(text);

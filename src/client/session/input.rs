@@ -7,22 +7,23 @@ use gyre_protocol::{BudgetExhausted, Writer};
 use super::Session;
 use crate::client::footprint::{OUT_OF_MEMORY, resize};
 
-/// What a read asks for at least.
+/// The minimum free buffer space for a read.
 const READ_BYTES_MIN: usize = 4 << 10;
-/// What a connection's read buffer starts with.
+/// The initial capacity of a connection's read buffer.
 const READ_BYTES_START: usize = 16 << 10;
-/// An empty read buffer larger than this is given back.
+/// An empty read buffer larger than this is freed.
 const IDLE_BUFFER_BYTES_MAX: usize = 256 << 10;
-/// Once this part of a long request has arrived there is room made for all of it: to move it later would hold it twice.
+/// Space for the rest of a large request is allocated at once when it is at most this many times the bytes
+/// received. Growing the buffer later would briefly hold the request twice.
 const PREALLOCATE_DIVISOR: usize = 8;
 /// A connection holds this much input without drawing on the budget.
 const UNCOUNTED_INPUT_BYTES: usize = 1 << 20;
 
 impl Session {
-    /// Makes room in the read buffer for what the request at hand still needs, and gives an oversized one back.
+    /// Grows the read buffer for the rest of the current request, or frees it if it is empty and oversized.
     ///
     /// # Errors
-    /// The budget has too little left. The connection must not be read from.
+    /// The memory budget is exhausted. The caller must not read from the connection.
     pub(in crate::client) fn reserve_input(&mut self) -> Result<(), BudgetExhausted> {
         let (needed_free_bytes, counted) = (self.needed_free_bytes(), self.counted_input_bytes());
         resize(&mut self.input_memory, counted)?;
@@ -38,7 +39,7 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the memory of requests that have begun to the budget.
+    /// Returns the memory of started requests to the budget.
     pub(super) fn release_input(&mut self, now: MonoMicros) {
         if self.input_memory.bytes() > 0 {
             // A client that is still sending a long request is not idle.
@@ -47,7 +48,7 @@ impl Session {
         }
     }
 
-    /// Drops all input, because the budget has no room for more. The connection closes after an error reply.
+    /// Drops all input, because the memory budget is exhausted. The connection closes after an error reply.
     pub(in crate::client) fn reject_input(&mut self) {
         self.ended = true;
         (self.buffer, self.needed_bytes) = (BytesMut::new(), 0);
@@ -62,7 +63,8 @@ impl Session {
 
     /// The free space that the next read needs.
     fn needed_free_bytes(&self) -> usize {
-        // An announced length alone must not take memory: before much has arrived there is room for as much again.
+        // A client must not be able to allocate memory just by announcing a length, so until enough of the
+        // request has arrived, the buffer only doubles.
         let received = self.buffer.len();
         if self.needed_bytes / PREALLOCATE_DIVISOR <= received { self.needed_bytes } else { received }
             .max(READ_BYTES_MIN)

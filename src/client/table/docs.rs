@@ -1,14 +1,15 @@
 //! `COMMAND DOCS` and the `HELP` subcommands.
 //!
-//! Rows say what a command takes in a short notation (`key value [GET] [EX seconds:integer]`, see `syntax.rs`);
-//! here it becomes the nested maps that redis-cli makes its hints of.
+//! Each entry of the command table describes its arguments in a short notation, such as
+//! `key value [GET] [EX seconds:integer]` (see `syntax.rs`). This module converts it into the nested maps
+//! from which redis-cli builds its hints.
 
 use gyre_protocol::{Args, Reply};
 
 use super::syntax::{self, Argument, ArgumentKind};
 use super::{Command, KeyLocation, KeySpec, introspect, lookup, top_level};
 
-/// `COMMAND DOCS [name …]`: a map from names to what the manual says; unknown names are left out.
+/// `COMMAND DOCS [name …]`: a map from command names to their documentation. Unknown names are omitted.
 pub fn docs(names: Args<'_>) -> Reply {
     if names.len() > introspect::NAMES_MAX {
         return Reply::error(introspect::TOO_MANY_NAMES);
@@ -21,7 +22,7 @@ pub fn docs(names: Args<'_>) -> Reply {
     Reply::Map(commands.into_iter().map(entry).collect())
 }
 
-/// The answer to `args`, which ask a container for `HELP`: lines.
+/// The reply to a `HELP` subcommand, as an array of lines. The first of `args` names the container command.
 pub fn help(args: Args<'_>) -> Reply {
     lookup(args.arg(0)).map_or(Reply::NullArray, container_help)
 }
@@ -68,7 +69,7 @@ fn entry(command: &Command) -> (Reply, Reply) {
     (Reply::text(command.name), Reply::map(pairs))
 }
 
-/// Numbers key arguments by the key spec that finds them.
+/// Assigns each key argument the index of the key spec that locates it.
 struct KeyCounter {
     seen: usize,
     specs: &'static [KeySpec],
@@ -82,7 +83,8 @@ impl KeyCounter {
         explicit_specs.take(self.seen).last().map_or(0, |(index, _)| index)
     }
 
-    /// The spec of the keys that a pattern makes out of data, if it does (SORT).
+    /// The index of the key spec for keys that are derived from a pattern, as in SORT, if the command has
+    /// one.
     fn pattern_spec_index(&self) -> Option<usize> {
         self.specs.iter().position(|spec| spec.location == KeyLocation::Derived)
     }
@@ -169,7 +171,7 @@ mod tests {
         }
     }
 
-    /// Fewest words an argument takes.
+    /// The minimum number of request arguments that `argument` consumes.
     fn min_arg_count(argument: &syntax::Argument<'_>) -> usize {
         let count = match &argument.kind {
             syntax::ArgumentKind::PureToken => return 1,

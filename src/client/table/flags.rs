@@ -1,16 +1,16 @@
 //! Command flags, ACL categories and key flags, under the names that Redis uses.
 
-/// Some of the words there are for one of these.
+/// A set of command flags, ACL categories or key flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlagSet {
-    /// A bit for each of those below.
+    /// One bit for each entry of `names`.
     bits: u32,
-    /// All there are, in the order in which `COMMAND_REQUEST` prints them.
+    /// All possible flags, in the order in which `COMMAND` prints them.
     names: &'static [&'static str],
 }
 
 impl FlagSet {
-    /// Those that `text` has, separated by spaces. A row with an unknown word does not compile.
+    /// Parses the space-separated flags in `text`. An unknown flag in the command table is a compile error.
     #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
     const fn parse(text: &str, names: &'static [&'static str]) -> FlagSet {
         let (mut rest, mut bits, mut index) = (text.as_bytes(), 0, 0);
@@ -43,7 +43,7 @@ impl FlagSet {
     }
 }
 
-/// What a command is.
+/// Parses the flags of a command.
 pub(super) const fn flags(text: &'static str) -> FlagSet {
     let names = &[
         "write",
@@ -94,13 +94,13 @@ pub(super) const CATEGORIES: &[&str] = &[
     "scripting",
 ];
 
-/// ACL categories of a command.
+/// Parses the ACL categories of a command.
 pub(super) const fn categories(text: &'static str) -> FlagSet {
     FlagSet::parse(text, CATEGORIES)
 }
 
-/// What a command does to the keys of one [`super::KeySpec`]: reads (`RO`), changes (`RW`), overwrites (`OW`) or removes
-/// (`RM`) them; and what becomes of the data.
+/// Parses the flags of a [`super::KeySpec`]. The first four say whether the command reads (`RO`), modifies
+/// (`RW`), overwrites (`OW`) or removes (`RM`) the keys. Most others say what it does with their data.
 pub(super) const fn key_flags(text: &'static str) -> FlagSet {
     let names = &[
         "RO",

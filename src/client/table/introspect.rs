@@ -1,4 +1,4 @@
-//! What `COMMAND_REQUEST` and its subcommands answer, in the shape of Redis 7.2.
+//! The replies of `COMMAND` and its subcommands, in the format of Redis 7.2.
 
 use gyre_collections::glob;
 use gyre_protocol::{Args, Reply};
@@ -6,11 +6,12 @@ use gyre_protocol::{Args, Reply};
 use super::flags::{FlagSet, key_flags};
 use super::{Command, KeyLocation, KeySpec, all, in_category, lookup, resolve, top_level};
 
-/// The most names in one `COMMAND INFO` or `COMMAND DOCS`: more than there are commands. Each adds kilobytes to the reply.
+/// The maximum number of names in one `COMMAND INFO` or `COMMAND DOCS`, because each adds kilobytes to the
+/// reply. The limit exceeds the number of commands.
 pub(super) const NAMES_MAX: usize = 1_024;
 pub(super) const TOO_MANY_NAMES: &str = "ERR too many command names: the limit is 1024";
 
-/// `COMMAND_REQUEST`.
+/// `COMMAND`.
 pub fn commands() -> Reply {
     Reply::Array(top_level().map(info).collect())
 }
@@ -20,7 +21,7 @@ pub fn count() -> Reply {
     Reply::count(top_level().count())
 }
 
-/// The row of a full name, in any case: `get`, `config|get`.
+/// Finds a command by its full name, such as `get` or `config|get`, ignoring case.
 pub fn by_full_name(name: &[u8]) -> Option<&'static Command> {
     match name.iter().position(|byte| *byte == b'|') {
         None => lookup(name),
@@ -39,7 +40,7 @@ pub fn infos(names: Args<'_>) -> Reply {
     Reply::Array(names.iter().map(|name| by_full_name(name).map_or(Reply::Null, info)).collect())
 }
 
-/// One row as `COMMAND INFO` shows it.
+/// One command as `COMMAND INFO` shows it.
 fn info(command: &Command) -> Reply {
     let (first, last, step) = legacy_range(command.keys);
     let category = |name: &str| Reply::simple(format!("@{name}"));
@@ -57,7 +58,8 @@ fn info(command: &Command) -> Reply {
     ])
 }
 
-/// First key, last key and step, as before key specs, which say more. The ranges of the table touch each other.
+/// The first key, last key and step, which Redis reported before it had the more detailed key specs. A
+/// command's key ranges are always adjacent in the table, so they can be merged.
 fn legacy_range(specs: &[KeySpec]) -> (isize, isize, isize) {
     let position = |index: usize| isize::try_from(index).unwrap_or(0);
     let mut combined = (0, 0, 0);
@@ -132,7 +134,7 @@ pub fn list(args: Args<'_>) -> Reply {
     Reply::Set(matching.into_iter().map(|command| Reply::text(command.name)).collect())
 }
 
-/// The command or subcommand that `args` name, however many they are.
+/// The command or subcommand that `args` name, without checking the number of arguments.
 pub fn find_by_args(args: Args<'_>) -> Option<&'static Command> {
     let command = lookup(args.arg(0))?;
     if command.has_subcommands() && args.len() > 1 { command.subcommand(args.arg(1)) } else { Some(command) }
@@ -161,7 +163,7 @@ pub fn get_keys(args: Args<'_>, with_flags: bool) -> Reply {
 }
 
 impl Command {
-    /// As [`Command::keys`], with what exactly the request does to them.
+    /// As [`Command::keys`], but resolves `variable_flags` into the access that this request needs.
     pub fn keys_with_access<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys(args).map(move |(index, flags)| {
             (index, if flags.contains("variable_flags") { variable_flags(args) } else { flags })
@@ -169,7 +171,7 @@ impl Command {
     }
 }
 
-/// What the request `args` of SET or BITFIELD does to its key. (No others of the table have variable flags.)
+/// The key flags for the SET or BITFIELD request `args`. No other command has variable flags.
 fn variable_flags(args: Args<'_>) -> FlagSet {
     let is_get = |token: &[u8]| token.eq_ignore_ascii_case(b"GET");
     if args.arg(0).eq_ignore_ascii_case(b"SET") {

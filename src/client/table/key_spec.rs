@@ -1,37 +1,40 @@
-//! Which arguments of a command are keys.
+//! Key specs, which say which arguments of a command are keys.
 
 use gyre_protocol::{Args, integer};
 
 use super::flags::{FlagSet, key_flags};
 use crate::client::commands::args::is;
 
-/// One run of keys among the arguments, and what the command does to them.
+/// One group of keys among the arguments, and how the command accesses them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeySpec {
     pub location: KeyLocation,
     pub flags: FlagSet,
 }
 
-/// Where keys stand. Indexes count from the command's name, which is 0; a subcommand's is 1.
+/// The position of keys among the arguments. The command's name has index 0, and a subcommand's name has
+/// index 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyLocation {
-    /// From `start` to the last key: so many arguments behind the first, or, when negative, -1 the last argument of
-    /// all, …; `step` from one to the next.
+    /// Every `step`-th argument from `start` to the last key. If `last` is not negative, the last key is at
+    /// `start + last`. Otherwise it counts from the end, where -1 is the last argument.
     Range { start: usize, last: isize, step: usize },
-    /// Behind the argument `count`, which says how many there are.
+    /// The argument at index `count` gives the number of keys, which follow it.
     Counted { count: usize },
-    /// One, behind a word at `from` or later.
+    /// One key, after a `keyword` at index `from` or later.
     AfterKeyword { keyword: &'static str, from: usize },
-    /// One, behind a word among options that may be anything. Redis calls the place unknown.
+    /// One key, after a `keyword` among options whose operands are arbitrary. Redis reports this location as
+    /// unknown.
     AfterKeywordAnywhere { keyword: &'static str },
-    /// Behind a word at `from` or later the first half of all arguments: each has one in the second half.
+    /// The first half of the arguments after a `keyword` at index `from` or later. Each key has a counterpart
+    /// in the second half, such as a stream ID.
     FirstHalfAfterKeyword { keyword: &'static str, from: usize },
-    /// Not among the arguments: data says what they are called.
+    /// The keys are not among the arguments. Their names are derived from data, as in `SORT … BY`.
     Derived,
 }
 
 impl KeySpec {
-    /// Indexes of the keys in a request; none when it is too short.
+    /// The indexes of the keys in a request; none if the request is too short.
     pub fn indexes(&self, args: Args<'_>) -> impl Iterator<Item = usize> + use<> {
         let (start, end, step) = match self.location {
             KeyLocation::Range { start, last, step } => {
@@ -49,20 +52,22 @@ impl KeySpec {
             KeyLocation::AfterKeyword { keyword, from } => key_range_after(args, keyword, from),
             KeyLocation::AfterKeywordAnywhere { keyword } => key_range_after(args, keyword, 2),
             KeyLocation::FirstHalfAfterKeyword { keyword, .. } => {
-                // GROUP need not be the first option of XREADGROUP, although Redis starts its search behind it.
+                // GROUP need not be the first option of XREADGROUP, although Redis starts its search after
+                // it.
                 let found = options(args, 1).find(|index| is(args.arg(*index), keyword));
                 let first = found.map_or(args.len(), |index| index + 1);
                 (first, first + (args.len() - first) / 2, 1)
             }
             KeyLocation::Derived => (0, 0, 1),
         };
-        // An end before the beginning: no keys.
+        // If `end` is before `start`, there are no keys.
         (start..end).step_by(step.max(1))
     }
 }
 
-/// The options that take operands, in the commands that have keys behind a keyword: SORT, GEORADIUS, XREAD and their
-/// variants. Where one of these commands lacks such an option, it rejects the request.
+/// The options that take operands, in the commands that have keys after a keyword: SORT, GEORADIUS, XREAD and
+/// their variants. They can share one list, because a command rejects any request with an option that it does
+/// not have.
 const OPERAND_COUNTS: &[(&str, usize)] = &[
     ("BLOCK", 1),
     ("BY", 1),
@@ -74,8 +79,8 @@ const OPERAND_COUNTS: &[(&str, usize)] = &[
     ("STOREDIST", 1),
 ];
 
-/// The indexes of the option keywords from `from` on. Operands are skipped, because a client can give a consumer, a
-/// pattern or a key the name of a keyword.
+/// The indexes of the option keywords from `from` on. Operands are skipped, because a client can give a
+/// consumer, a pattern or a key the name of a keyword.
 fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     let next = move |index: &usize| {
         let operands = OPERAND_COUNTS.iter().find(|(option, _)| is(args.arg(*index), option));
@@ -84,39 +89,39 @@ fn options(args: Args<'_>, from: usize) -> impl Iterator<Item = usize> {
     std::iter::successors(Some(from), next).take_while(move |index| *index < args.len())
 }
 
-/// The operand of the last option `keyword`, as a range with its step.
+/// The operand of the last occurrence of the option `keyword`, as a range of one index: (start, end, step).
 fn key_range_after(args: Args<'_>, keyword: &str, from: usize) -> (usize, usize, usize) {
     let found =
         options(args, from).filter(|index| index + 1 < args.len() && is(args.arg(*index), keyword)).last();
     found.map_or((0, 0, 1), |index| (index + 1, index + 2, 1))
 }
 
-/// A row's way to say [`KeyLocation::Range`]; `flags` as words.
+/// A key spec with [`KeyLocation::Range`]. Here and below, `flags` are separated by spaces.
 pub(super) const fn keys(start: usize, last: isize, step: usize, flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::Range { start, last, step }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`KeyLocation::Counted`].
+/// A key spec with [`KeyLocation::Counted`].
 pub(super) const fn counted_keys(count: usize, flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::Counted { count }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`KeyLocation::AfterKeyword`].
+/// A key spec with [`KeyLocation::AfterKeyword`].
 pub(super) const fn key_after(keyword: &'static str, from: usize, flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::AfterKeyword { keyword, from }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`KeyLocation::AfterKeywordAnywhere`].
+/// A key spec with [`KeyLocation::AfterKeywordAnywhere`].
 pub(super) const fn key_anywhere_after(keyword: &'static str, flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::AfterKeywordAnywhere { keyword }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`KeyLocation::FirstHalfAfterKeyword`].
+/// A key spec with [`KeyLocation::FirstHalfAfterKeyword`].
 pub(super) const fn first_half_after(keyword: &'static str, from: usize, flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::FirstHalfAfterKeyword { keyword, from }, flags: key_flags(flags) }
 }
 
-/// A row's way to say [`KeyLocation::Derived`].
+/// A key spec with [`KeyLocation::Derived`].
 pub(super) const fn derived_keys(flags: &'static str) -> KeySpec {
     KeySpec { location: KeyLocation::Derived, flags: key_flags(flags) }
 }
@@ -195,7 +200,8 @@ mod tests {
         all
     }
 
-    /// Compares the keys that the ACL checks with those that `accessed` finds by the parser of the command.
+    /// Asserts that the ACL checks every key that the command accesses. `accessed` finds those keys with the
+    /// command's own parser.
     fn assert_all_keys_are_found(requests: &[String], accessed: impl Fn(&[&[u8]]) -> Option<Vec<Vec<u8>>>) {
         let mut valid = 0;
         for request in requests {

@@ -1,8 +1,10 @@
-//! The command table: a row says what a command is called, takes and touches, and names the function that runs it.
+//! The command table. Each entry defines a command's name, arguments, keys and handler.
 //!
-//! A new command is a row in [`rows`], a function in [`crate::client::commands`] and its test; the test in `page.rs` then
-//! says what to put into docs/commands.md. [`resolve`] finds the row of a request and checks its arity; [`introspect`] and
-//! [`docs`] answer `COMMAND_REQUEST` from the rows.
+//! To add a command, add an entry to [`definitions`], and a handler with tests to
+//! [`crate::client::commands`]. The test in `docs_page.rs` then prints what to add to docs/commands.md.
+//!
+//! [`resolve`] finds the command for a request and checks its arity. [`introspect`] and [`docs`] build the
+//! replies of `COMMAND` from the table.
 
 pub mod docs;
 mod flags;
@@ -36,55 +38,60 @@ use crate::client::commands::{Arguments, CommandContext, CommandResult, Immediat
 use crate::client::fast_path::FastPathRequest;
 use crate::client::session::Dispatch;
 
-/// What runs a command whose arity is checked.
+/// How a command is run, after its arity has been checked.
 #[derive(Clone, Copy)]
 pub enum Handler {
-    /// Nothing: only its subcommands are run.
+    /// The command is only a container, and its subcommands have the handlers.
     Subcommands,
-    /// Answers where the request is parsed. Reads or changes the connection or this node, and asks no replica.
+    /// Runs synchronously when the request is parsed. It may read or change the state of the connection or
+    /// this node, but contacts no replica.
     Immediate(fn(&mut ImmediateContext<'_>, Args<'_>) -> CommandResult),
-    /// A task of the worker, which may wait for replicas.
+    /// Runs as a task on the worker, and may wait for replicas.
     Task(for<'a> fn(&'a CommandContext, &'a Arguments) -> LocalBoxFuture<'a, CommandResult>),
 }
 
-/// One row of the table.
+/// An entry of the command table. A command that has subcommands, such as `CONFIG`, is called their
+/// *container*.
 #[derive(Clone, Copy)]
 pub struct Command {
-    /// In lower case; a subcommand with its container: `config|get`.
+    /// The name in lowercase. A subcommand's name includes its container, as in `config|get`.
     pub name: &'static str,
     pub handler: Handler,
-    /// Starts it without a task if it is in its plain form ([`crate::client::fast_path`]).
+    /// Starts the command's common forms without a task ([`crate::client::fast_path`]).
     pub fast_path: Option<fn(FastPathRequest<'_, '_>) -> Option<Dispatch>>,
-    /// Number of arguments, the name (and the subcommand's) included; when negative, at least so many.
+    /// The number of arguments, including the names of the command and subcommand. A negative value `-n`
+    /// means at least `n`.
     pub arity: isize,
     pub flags: FlagSet,
-    /// Its ACL categories, but for those that [follow from its flags](Command::categories).
+    /// The ACL categories, except for those that [follow from the flags](Command::categories).
     categories: FlagSet,
     /// Hints for proxies and cluster clients (`request_policy:…`).
     tips: &'static [&'static str],
     /// Which arguments are keys.
     keys: &'static [KeySpec],
-    /// It waits because it was asked to, so it is never slow (WAIT).
+    /// Whether the command waits on purpose, like WAIT, so that its duration is not reported as slow.
     pub is_latency_exempt: bool,
-    /// It touches more than the keys it names, so nothing else of its connection runs beside it.
+    /// Whether the command affects more than the keys that it names, so that no other command of its
+    /// connection may run concurrently.
     pub is_barrier: bool,
     group: Group,
-    /// The version of Redis that had it first; for Gyre's own commands Gyre's version.
+    /// The Redis version that introduced the command, or the Gyre version for Gyre's own commands.
     since: &'static str,
-    /// One line.
+    /// A one-line description.
     summary: &'static str,
-    /// The time that one node needs once the key is in its row cache. Each note defines its own variables.
+    /// The time complexity on one node, once the key is in its row cache. Each text defines its own
+    /// variables.
     complexity: &'static str,
-    /// Whether there is something better.
+    /// Set if the command is deprecated.
     deprecated: Option<Deprecation>,
-    /// What it takes, in the notation of [`syntax`].
+    /// The arguments, in the notation of [`syntax`].
     arguments: &'static str,
-    /// Filled in by the table: its place there, and how many subcommands follow.
+    /// Set when the table is built: the command's index in it, and the number of subcommands that follow.
     index: usize,
     subcommands: usize,
 }
 
-/// The chapter of the manual that a command belongs to.
+/// The section of the documentation that a command belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Group {
     Bitmap,
@@ -106,15 +113,15 @@ enum Group {
     Transactions,
 }
 
-/// Since when there is something better.
+/// When a command was deprecated, and what replaces it.
 #[derive(Clone, Copy)]
 struct Deprecation {
-    /// The version of Redis.
+    /// The Redis version that deprecated the command.
     since: &'static str,
     replaced_by: &'static str,
 }
 
-/// What rows leave out.
+/// Default values for the fields that an entry omits.
 const DEFAULTS: Command = Command {
     name: "",
     handler: Handler::Subcommands,
@@ -136,10 +143,10 @@ const DEFAULTS: Command = Command {
     subcommands: 0,
 };
 
-/// What containers of subcommands leave out.
+/// Default values for container commands.
 const CONTAINER: Command = Command { arity: -2, complexity: "See the subcommands", ..DEFAULTS };
 
-/// What `HELP` subcommands leave out.
+/// Default values for `HELP` subcommands.
 const HELP: Command = Command {
     handler: Handler::Immediate(|_, args| Ok(docs::help(args))),
     arity: 2,
@@ -148,10 +155,10 @@ const HELP: Command = Command {
     ..DEFAULTS
 };
 
-/// The longest name of a command, without subcommand.
+/// The maximum length of a command's name, excluding its subcommand.
 const NAME_BYTES_MAX: usize = 20;
 
-/// Every row, by number.
+/// All commands and subcommands, by index.
 static TABLE: LazyLock<Vec<Command>> = LazyLock::new(|| {
     let rows: Vec<&Command> = rows::SECTIONS.iter().copied().flatten().collect();
     let is_subcommand = |row: &&&Command| row.name.contains('|');
@@ -166,7 +173,7 @@ static TABLE: LazyLock<Vec<Command>> = LazyLock::new(|| {
 static BY_NAME: LazyLock<HashMap<&[u8], &Command>> =
     LazyLock::new(|| top_level().map(|command| (command.name.as_bytes(), command)).collect());
 
-/// The command of that name, in any case. Subcommands: [`resolve`].
+/// Finds a top-level command by name, ignoring case. Use [`resolve`] for subcommands.
 #[inline]
 pub fn lookup(name: &[u8]) -> Option<&'static Command> {
     let mut lower = [0; NAME_BYTES_MAX];
@@ -176,7 +183,7 @@ pub fn lookup(name: &[u8]) -> Option<&'static Command> {
     BY_NAME.get(&*lower).copied()
 }
 
-/// Every command and, behind its container, every subcommand.
+/// All commands. Each container is followed by its subcommands.
 pub fn all() -> &'static [Command] {
     &TABLE
 }
@@ -186,34 +193,35 @@ pub fn category_names() -> &'static [&'static str] {
     CATEGORIES
 }
 
-/// Every command, and every subcommand, of an ACL category, whose name may be in any case. `None`: there is no such category.
+/// All commands and subcommands in the ACL category `name`, ignoring case; `None` if there is no such
+/// category.
 pub fn in_category(name: &[u8]) -> Option<impl Iterator<Item = &'static Command>> {
     let category = CATEGORIES.iter().find(|category| category.as_bytes().eq_ignore_ascii_case(name))?;
     Some(TABLE.iter().filter(move |command| command.categories().any(|candidate| candidate == *category)))
 }
 
-/// Every command without the subcommands.
+/// All commands, excluding subcommands.
 fn top_level() -> impl Iterator<Item = &'static Command> {
     TABLE.iter().filter(|command| !command.name.contains('|'))
 }
 
 impl Command {
-    /// Its place in [`all`]: for arrays of counters.
+    /// The command's index in [`all`], for use with per-command arrays such as counters.
     pub fn index(&self) -> usize {
         self.index
     }
 
-    /// Whether it concerns nothing but its connection.
+    /// Whether the command affects only its own connection.
     pub fn is_connection_local(&self) -> bool {
         self.group == Group::Connection
     }
 
-    /// Whether it is run although the connection queues commands for EXEC.
+    /// Whether the command runs immediately after MULTI, instead of being queued for EXEC.
     pub fn bypasses_multi_queue(&self) -> bool {
         matches!(self.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
     }
 
-    /// Whether it needs nothing of its connection.
+    /// Whether the command operates only on data, and so needs no state of its connection.
     pub fn is_data_command(&self) -> bool {
         self.flags.contains("write") || self.flags.contains("readonly") || self.group == Group::Scripting
     }
@@ -223,17 +231,17 @@ impl Command {
         self.group == Group::Scripting && !self.keys.is_empty()
     }
 
-    /// Whether it changes what its connection listens to.
+    /// Whether the command changes its connection's subscriptions.
     pub fn changes_subscriptions(&self) -> bool {
         self.group == Group::PubSub && self.name.ends_with("subscribe")
     }
 
-    /// Whether a connection may run it that has subscribed in RESP2.
+    /// Whether a RESP2 connection with subscriptions may run the command.
     pub fn is_allowed_while_subscribed(&self) -> bool {
         self.changes_subscriptions() || matches!(self.name, "ping" | "quit" | "reset")
     }
 
-    /// The class of keyspace events that its changes belong to.
+    /// The class of the keyspace notifications that the command's changes trigger.
     pub fn event_class(&self) -> char {
         match self.group {
             Group::Hash => 'h',
@@ -241,7 +249,7 @@ impl Command {
             Group::Set => 's',
             Group::SortedSet | Group::Geo => 'z',
             Group::Stream => 't',
-            // What it stores is a list.
+            // `SORT … STORE` writes a list.
             _ if self.name == "sort" => 'l',
             Group::Generic => 'g',
             _ if self.name == "getdel" || self.name == "getex" => 'g',
@@ -249,43 +257,44 @@ impl Command {
         }
     }
 
-    /// Whether a request of so many arguments, the name included, has the right number.
+    /// Whether `arg_count`, which includes the command's name, satisfies the arity.
     pub fn accepts_arg_count(&self, arg_count: usize) -> bool {
         let exact = self.arity.unsigned_abs();
         if self.arity < 0 { arg_count >= exact } else { arg_count == exact }
     }
 
-    /// The name without its container's: `get` of `config|get`.
+    /// The name without the container: `get` for `config|get`.
     fn short_name(&self) -> &'static str {
         self.name.split_once('|').map_or(self.name, |(_, name)| name)
     }
 
-    /// Whether it is a container.
+    /// Whether the command is a container.
     pub fn has_subcommands(&self) -> bool {
         self.subcommands > 0
     }
 
-    /// The command itself and, if it is a container, all that is in it.
+    /// The command itself, followed by its subcommands.
     pub fn with_subcommands(&self) -> &'static [Command] {
         TABLE.get(self.index..=self.index + self.subcommands).unwrap_or_default()
     }
 
-    /// Its subcommands, if it is a container.
+    /// The command's subcommands; empty unless it is a container.
     fn subcommands(&self) -> &'static [Command] {
         let first = self.index + 1;
         TABLE.get(first..first + self.subcommands).unwrap_or_default()
     }
 
-    /// The subcommand of that name, in any case.
+    /// Finds a subcommand by name, ignoring case.
     fn subcommand(&self, name: &[u8]) -> Option<&'static Command> {
         self.subcommands().iter().find(|command| command.short_name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// All of its ACL categories. As in Redis most follow from the flags.
+    /// All of the command's ACL categories. As in Redis, most follow from the flags.
     fn categories(&self) -> impl Iterator<Item = &'static str> {
         let (flags, explicit) = (self.flags, self.categories);
         let is_implied = move |category: &str| match category {
-            // What a script may do its own commands say.
+            // A read-only script is not in `@read`, because the commands that it calls are checked
+            // individually.
             "read" => flags.contains("readonly") && !explicit.contains("scripting"),
             "dangerous" => flags.contains("admin"),
             "slow" => !flags.contains("fast"),
@@ -295,7 +304,7 @@ impl Command {
         CATEGORIES.iter().copied().filter(move |category| explicit.contains(category) || is_implied(category))
     }
 
-    /// Indexes of the arguments that are keys, with what the command does to each.
+    /// The indexes of the arguments that are keys, each with its key flags.
     pub fn keys<'a>(&self, args: Args<'a>) -> impl Iterator<Item = (usize, FlagSet)> + use<'a> {
         self.keys.iter().flat_map(move |spec| spec.indexes(args).map(move |index| (index, spec.flags)))
     }

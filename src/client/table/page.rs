@@ -1,10 +1,10 @@
-//! docs/commands.md lists exactly the commands of the table.
+//! Checks that docs/commands.md lists exactly the commands of the table.
 
 use super::{Command, Group, top_level};
 
 const DOCUMENT: &str = include_str!("../../../docs/commands.md");
 
-/// Chapters in the order of the page.
+/// The sections of the page, in order.
 const SECTIONS: [(Group, &str); 17] = [
     (Group::String, "Strings and counters"),
     (Group::Bitmap, "Bitmaps"),
@@ -31,7 +31,7 @@ fn the_page_lists_the_commands_of_the_table() {
     assert!(DOCUMENT.contains(&command_lists), "docs/commands.md should end with:\n{command_lists}");
 }
 
-/// A chapter each: heading, then a line per command.
+/// The expected text: for each section, a heading and one line per command.
 fn command_lists() -> String {
     let mut commands: Vec<&Command> = top_level().collect();
     commands.sort_by_key(|command| command.name);
@@ -46,7 +46,7 @@ fn command_lists() -> String {
     text
 }
 
-/// One command with its subcommands and summary.
+/// The line for one command, with its summary or its subcommands.
 fn line(command: &Command) -> String {
     let name = command.name.to_ascii_uppercase();
     let summary = command.summary.trim_end_matches('.');

@@ -1,14 +1,15 @@
-//! From a request to its row, or to Redis's words about why there is none.
+//! Resolves a request to its entry in the command table, or to the error that Redis would return.
 
 use gyre_protocol::{Args, Reply};
 
 use super::{Command, lookup, unsupported};
 use crate::client::commands::args::{ECHO_BYTES_MAX, printable, printable_prefix};
 
-/// The row of the command, or subcommand, that `args` names, with the right number of arguments.
+/// Finds the command or subcommand that `args` name, and checks the number of arguments.
 ///
 /// # Errors
-/// The error reply: unknown command, unknown subcommand or wrong number of arguments. The connection stays.
+/// Returns the error reply for an unknown command, an unknown subcommand or a wrong number of arguments. The
+/// connection stays open.
 #[inline]
 pub fn resolve(args: Args<'_>) -> Result<&'static Command, Reply> {
     let Some(mut command) = lookup(args.arg(0)) else {
@@ -46,13 +47,13 @@ fn unknown_subcommand(args: Args<'_>) -> Reply {
     Reply::Error(format!("ERR unknown subcommand '{name}'. Try {container} HELP.").into())
 }
 
-/// Begins the error of an EXEC that is refused.
+/// The start of the error for a rejected EXEC.
 pub const EXEC_ABORT_PREFIX: &str = "EXECABORT Transaction discarded because of:";
 
 /// The error for a request with too few or too many arguments.
 #[cold]
 pub fn wrong_arity(command: &Command) -> Reply {
-    // An EXEC that is refused does away with what was queued.
+    // A rejected EXEC discards the queued commands.
     let code = if command.name == "exec" { EXEC_ABORT_PREFIX } else { "ERR" };
     Reply::Error(format!("{code} wrong number of arguments for '{}' command", command.name).into())
 }

@@ -1,40 +1,42 @@
-//! The notation in which rows say what a command takes, and the tree that `COMMAND DOCS` shows.
+//! The notation in which the command table describes arguments, and its parser. The result is the tree that
+//! `COMMAND DOCS` shows.
 //!
 //! ```text
 //! list   = item { " " item }
 //! item   = ( "[" item "]" | [ TOKEN " " ] value ) [ "..." ]
-//! value  = name [ ":" type ]          a string unless a type is said; `key` and `pattern` are their own types
+//! value  = name [ ":" type ]          a string by default; `key` and `pattern` are their own types
 //!        | name ":<" item { "|" item } ">"       one of these
-//!        | name ":(" list ")"                    these together
-//!        | TOKEN                                 the word itself
+//!        | name ":(" list ")"                    all of these
+//!        | TOKEN                                 a literal keyword
 //! ```
 //!
-//! `[…]` is optional, `…...` may repeat. A word in capitals is literal: alone it stands for itself, before a value it
-//! introduces that value. Example: `key seconds:integer [condition:<NX|XX|GT|LT>]`.
+//! Brackets mark an optional item, and a trailing `...` marks one that may repeat. An uppercase word is a
+//! literal keyword, which either stands alone or introduces the value after it. Example:
+//! `key seconds:integer [condition:<NX|XX|GT|LT>]`.
 
 /// One argument of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Argument<'s> {
     pub(crate) name: &'s str,
     pub(crate) kind: ArgumentKind<'s>,
-    /// The literal word before it, or, for [`ArgumentKind::PureToken`], that it is.
+    /// The keyword that precedes the argument or, for [`ArgumentKind::PureToken`], is the whole argument.
     pub(crate) token: Option<&'s str>,
     pub(crate) optional: bool,
     pub(crate) multiple: bool,
 }
 
-/// What an argument is.
+/// The kind of an argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ArgumentKind<'s> {
-    /// A value of the type `string`, `integer`, `key`, ….
+    /// A value of the given type, such as `string`, `integer` or `key`.
     Value(&'s str),
-    /// Nothing but its token.
+    /// A keyword without a value.
     PureToken,
     OneOf(Vec<Argument<'s>>),
     Block(Vec<Argument<'s>>),
 }
 
-/// Reads `text`; `None` when it is not in the notation, which a test excludes for every row.
+/// Parses `text`; `None` if it is malformed. A test checks that every entry of the command table parses.
 pub(crate) fn parse(text: &str) -> Option<Vec<Argument<'_>>> {
     let mut parser = Parser { rest: text };
     let list = if text.is_empty() { Vec::new() } else { parser.list(" ")? };
@@ -77,7 +79,7 @@ impl<'s> Parser<'s> {
     fn value(&mut self) -> Option<Argument<'s>> {
         let word = self.word()?;
         if is_token(word) {
-            // A lower-case word behind it is the value that it introduces.
+            // If a lowercase word follows, it is the value that the keyword introduces.
             let has_value = self
                 .rest
                 .strip_prefix(' ')
@@ -110,7 +112,7 @@ impl<'s> Parser<'s> {
 }
 
 impl ArgumentKind<'_> {
-    /// This, if its bracket was closed.
+    /// Returns `self` if its closing bracket was found.
     fn closed(self, closed: bool) -> Option<Self> {
         closed.then_some(self)
     }
@@ -124,7 +126,7 @@ fn is_token(word: &str) -> bool {
     word.starts_with(|c: char| c.is_ascii_uppercase())
 }
 
-/// The arguments as the manual prints them: `key value [NX | XX] [GET]`.
+/// Formats the arguments as in Redis's documentation: `key value [NX|XX] [GET]`.
 pub(crate) fn display(arguments: &[Argument<'_>]) -> String {
     join(arguments, " ")
 }

@@ -1,4 +1,4 @@
-//! What holds for every row, and for whatever a client writes.
+//! Properties that hold for every entry of the command table, and for arbitrary client input.
 
 use gyre_protocol::{OwnedArgs, Resp, Writer};
 use proptest::prelude::*;
@@ -16,12 +16,12 @@ fn subcommands_follow_their_container_and_are_named_after_it() {
     }
 }
 
-/// What only removes is done on a full disk.
+/// Commands that only remove data must still work on a full disk.
 #[test]
 fn collection_commands_need_free_space_exactly_if_they_are_denyoom() {
     for command in all() {
         let name = command.name.as_bytes();
-        // Some forms of GEORADIUS store, and others do not.
+        // Multi-key commands are skipped, because some forms of GEORADIUS store data and others do not.
         if gyre_collections::find(name).is_some() && gyre_collections::find_multi_key(name).is_none() {
             assert_eq!(
                 gyre_collections::may_add_data(name),
@@ -61,7 +61,7 @@ fn a_command_with_keys_always_has_a_task_handler() {
     }
 }
 
-/// Names of commands in any case, their subcommands, and words that are neither.
+/// Generates the names of commands and subcommands in either case, and random bytes.
 fn any_arg() -> impl Strategy<Value = Vec<u8>> {
     let names: Vec<&'static str> = all().iter().flat_map(|command| command.name.split('|')).collect();
     prop_oneof![

@@ -1,4 +1,4 @@
-//! Better words for what Redis has and Gyre does not: where its users look instead.
+//! Specific errors for Redis subcommands that Gyre does not support. They tell the user what to use instead.
 
 use gyre_protocol::{Args, Reply};
 
@@ -14,7 +14,7 @@ const NO_DUMPS: &str =
     "ERR FUNCTION DUMP and RESTORE are not supported: use FUNCTION LIST WITHCODE and FUNCTION LOAD";
 const NO_DEBUGGER: &str = "ERR SCRIPT DEBUG is not supported: use redis.log to write to the node's log";
 
-/// Container, subcommand, and what to say.
+/// The container, the subcommand, and the error message.
 const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("CLIENT", "MAINT_NOTIFICATIONS", NO_MAINTENANCE),
     ("CLIENT", "PAUSE", NO_PAUSE),
@@ -37,7 +37,8 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("SCRIPT", "DEBUG", NO_DEBUGGER),
 ];
 
-/// What to answer to a request that names no command of the table, if there is more to say than that it is unknown.
+/// The specific error for a request that names an unsupported subcommand; `None` if the subcommand is simply
+/// unknown.
 pub fn explain(args: Args<'_>) -> Option<Reply> {
     let (container, subcommand) = (args.arg(0), args.arg(1));
     let found = UNSUPPORTED.iter().find(|(known_container, known_subcommand, _)| {

@@ -1,4 +1,4 @@
-//! Which connections `CLIENT LIST` shows and `CLIENT KILL` ends.
+//! The filters that select connections for `CLIENT LIST` and `CLIENT KILL`.
 
 use gyre_protocol::{Args, integer};
 
@@ -6,7 +6,7 @@ use crate::client::commands::CommandError;
 use crate::client::commands::args::{is, parse_switch, printable, text_error};
 use crate::client::registry::ClientEntry;
 
-/// The kinds of client Redis knows. Connections here are normal ones, or subscribers.
+/// Redis's client types. In Gyre, a connection is always `Normal` or `Pubsub`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientKind {
     /// Sends commands.
@@ -20,12 +20,12 @@ pub enum ClientKind {
 }
 
 impl ClientKind {
-    /// What `entry` is.
+    /// The kind of the connection `entry`.
     fn of(entry: &ClientEntry) -> ClientKind {
         if entry.settings.lock().is_subscriber() { ClientKind::Pubsub } else { ClientKind::Normal }
     }
 
-    /// The kind that `name` names.
+    /// Parses the argument of a `TYPE` option.
     pub fn parse(name: &[u8]) -> Result<ClientKind, CommandError> {
         match () {
             () if is(name, "normal") => Ok(ClientKind::Normal),
@@ -37,19 +37,19 @@ impl ClientKind {
     }
 }
 
-/// What `CLIENT LIST` was asked for.
+/// The connections that `CLIENT LIST` shows.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ListFilter {
     /// Every connection.
     All,
-    /// Those of one kind.
+    /// The connections of one kind.
     ClientKind(ClientKind),
-    /// Those of these ids.
+    /// The connections with these IDs.
     Ids(Vec<i64>),
 }
 
 impl ListFilter {
-    /// The arguments behind `CLIENT LIST`.
+    /// Parses the arguments of `CLIENT LIST`.
     pub fn parse(args: Args<'_>) -> Result<ListFilter, CommandError> {
         match (args.len(), args.arg(2)) {
             (2, _) => Ok(ListFilter::All),
@@ -65,7 +65,7 @@ impl ListFilter {
         }
     }
 
-    /// Whether `entry` is asked for.
+    /// Whether `entry` matches the filter.
     pub fn includes(&self, entry: &ClientEntry) -> bool {
         match self {
             ListFilter::All => true,
@@ -75,10 +75,10 @@ impl ListFilter {
     }
 }
 
-/// What `CLIENT KILL` was asked to end: the connections that meet every condition given.
+/// The connections that `CLIENT KILL` closes: those that meet all of the given conditions.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KillFilter {
-    /// `CLIENT KILL ip:port`, which answers differently.
+    /// Whether the request has the old form, `CLIENT KILL ip:port`, which replies `OK` instead of a count.
     pub is_old_form: bool,
     id: Option<i64>,
     kind: Option<ClientKind>,
@@ -89,7 +89,7 @@ pub struct KillFilter {
 }
 
 impl KillFilter {
-    /// The arguments behind `CLIENT KILL`.
+    /// Parses the arguments of `CLIENT KILL`.
     pub fn parse(args: Args<'_>) -> Result<KillFilter, CommandError> {
         let mut filter = KillFilter {
             is_old_form: false,
@@ -127,7 +127,7 @@ impl KillFilter {
         Ok(())
     }
 
-    /// Whether `entry` is to be ended by the connection of id `own_id`.
+    /// Whether `entry` matches the filter. `own_id` is the ID of the connection that sent the command.
     pub fn includes(&self, entry: &ClientEntry, own_id: u64) -> bool {
         let is = |wanted: &Option<Vec<u8>>, address: std::net::SocketAddr| {
             wanted.as_ref().is_none_or(|wanted| address.to_string().as_bytes() == wanted.as_slice())
@@ -155,7 +155,7 @@ mod tests {
         };
         match error {
             CommandError::Text(text) => text.into_owned(),
-            other => panic!("not a text: {other:?}"),
+            other => panic!("not a text reply: {other:?}"),
         }
     }
 

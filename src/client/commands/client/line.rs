@@ -1,4 +1,4 @@
-//! One line of `CLIENT LIST`, in the fields and the order of Redis 7.2.
+//! Formats one line of `CLIENT LIST`, with the same fields in the same order as Redis 7.2.
 
 use std::io::Write;
 
@@ -17,7 +17,7 @@ pub fn of(entry: &ClientEntry, settings: &SessionSettings, command: &str, now: M
     line
 }
 
-/// Appends the line of `entry`, without its line end. Fields for what only Redis has read 0.
+/// Appends the line of `entry`, without a line break. Fields that apply only to Redis are 0.
 pub fn write(
     out: &mut Vec<u8>,
     entry: &ClientEntry,
@@ -57,8 +57,9 @@ pub fn write(
         .and_then(|()| out.write_all(&settings.library_version));
 }
 
-/// The letters of `flags=`: `O` monitor, `P` subscriber, `x` in MULTI, `b` waits in a blocking command, `r` read-only, `e` no-evict, `T` no-touch, `t` tracking, `B` by prefixes, `R` whom
-/// it redirects to is gone, `N` none of them.
+/// The letters of `flags=`: `O` monitor, `P` subscriber, `x` in MULTI, `b` blocked, `r` read-only, `e`
+/// no-evict, `T` no-touch, `t` tracking, `B` broadcast tracking, `R` the tracking redirect target has
+/// disconnected, `N` none of these.
 fn flags(settings: &SessionSettings, entry: &ClientEntry) -> String {
     let letters = [
         (settings.monitor.is_some(), 'O'),

@@ -1,4 +1,4 @@
-//! `CLIENT …`: what a connection is called, which others there are, and ending them.
+//! The `CLIENT` subcommands, which name, configure, list and close connections.
 
 pub mod filter;
 pub mod line;
@@ -31,7 +31,7 @@ pub fn getname(settings: &SessionSettings) -> Reply {
     if settings.name.is_empty() { Reply::Null } else { Reply::bulk(settings.name.as_slice()) }
 }
 
-/// `CLIENT SETNAME name`; an empty one unsets it.
+/// `CLIENT SETNAME name`. An empty name removes the current one.
 pub fn setname(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     if !is_printable_word(args.arg(2)) {
         return Err(BAD_CLIENT_NAME);
@@ -60,7 +60,7 @@ pub fn setinfo(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult 
     Ok(Reply::Ok)
 }
 
-/// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`: whether that client was waiting.
+/// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`: returns 1 if that client was blocked, and 0 otherwise.
 pub fn unblock(clients: &ClientRegistry, args: Args<'_>) -> CommandResult {
     let reason = match args.get(3) {
         None => UnblockReason::Timeout,
@@ -123,7 +123,7 @@ pub fn kill(
     }
 }
 
-/// Ends a connection: the one at hand once its reply is out, any other at once.
+/// Closes a connection: the caller's own after its reply has been sent, any other immediately.
 fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     if entry.id == settings.id {
         settings.close_after_reply = true;
@@ -132,8 +132,8 @@ fn close_connection(settings: &mut SessionSettings, entry: &ClientEntry) {
     }
 }
 
-/// `CLIENT REPLY ON|OFF|SKIP`. Only `ON` is answered; the session leaves the reply of the others out, since the
-/// mode is no longer [`ReplyMode::On`] when it comes to write it.
+/// `CLIENT REPLY ON|OFF|SKIP`. Only `ON` gets a reply. The session suppresses the reply to the other two,
+/// because the mode is no longer [`ReplyMode::On`] when it would be written.
 pub fn reply(settings: &mut SessionSettings, args: Args<'_>) -> CommandResult {
     let mode = args.arg(2);
     settings.reply_mode = match settings.reply_mode {
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
     use crate::client::commands::fixtures::{args, connect, settings, text};
 
-    /// Connections 1 to `count`, from 10.0.0.1:1, 10.0.0.1:2, …
+    /// A registry with connections 1 to `count`, from 10.0.0.1:1, 10.0.0.1:2, and so on.
     fn connected(count: u16) -> ClientRegistry {
         let clients = ClientRegistry::default();
         for port in 1..=count {

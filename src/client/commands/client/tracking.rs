@@ -1,4 +1,4 @@
-//! `CLIENT TRACKING` and what belongs to it: whether the client keeps copies of what it reads.
+//! `CLIENT TRACKING` and the related subcommands, which control client-side caching.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ const BCAST_SWITCH: CommandError = CommandError::text(
     "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
      different mode.",
 );
-/// Every change is compared with each.
+/// The limit on prefixes per client, because every changed key is compared with each prefix.
 const PREFIXES_MAX: usize = 1_024;
 const TOO_MANY_PREFIXES: CommandError = CommandError::text("ERR A client can track at most 1024 prefixes");
 const NO_SUCH_REDIRECT_TARGET: CommandError =
@@ -39,11 +39,13 @@ const ONLY_OPTIN: CommandError =
 const ONLY_OPTOUT: CommandError =
     CommandError::text("ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.");
 
-/// How often is looked whether this node hears of changes.
+/// How often `CLIENT TRACKING` checks whether this node is receiving key changes from its peers.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`. Answers once what is read then may be kept,
-/// or after the time in which other nodes should have answered.
+/// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]… [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`.
+///
+/// Replies once the client may cache what it reads, or after `tracking-staleness-ms`, by which time the other
+/// nodes should have responded.
 pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let options = TrackingOptions::parse(args.from(2))?;
     let is_on = options.is_on;
@@ -53,7 +55,7 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         set.map(|()| cx.settings.tracking.as_ref().map(|tracking| tracking.prefixes.clone()))
     });
     let prefixes = set.transpose()?.flatten().unwrap_or_default();
-    // It looks whether there is anything to ask for.
+    // Wake the control plane, so that it starts requesting key changes from peers if that is now necessary.
     cx.node().notify_control(ControlInput::Tick);
     let timeout = Duration::from_millis(cx.node().config.load().tracking_staleness_ms);
     let started_at = Instant::now();
@@ -64,7 +66,8 @@ pub async fn tracking(cx: &CommandContext, args: &Arguments) -> CommandResult {
         cx.shared().tracking_table.lock().set_prefixes(cx.handle(), prefixes);
         let session = &mut *connection.session.borrow_mut();
         if let Some(tracking) = session.settings.tracking.as_mut().filter(|_| cx.transaction().is_some()) {
-            // The EXEC under way, which runs alone, brings the first copies.
+            // The current EXEC runs alone on its connection, and its reply is the first that the client may
+            // cache.
             tracking.last_cached = Some(session.pipeline.next_sequence().wrapping_sub(1));
         }
     }
@@ -78,7 +81,7 @@ struct TrackingOptions {
     no_loop: bool,
     is_broadcast: bool,
     prefixes: Vec<Vec<u8>>,
-    /// The id of the client that is told instead.
+    /// The ID of the client that receives the invalidations instead of this one.
     redirect: Option<u64>,
 }
 
@@ -131,7 +134,8 @@ impl TrackingOptions {
         Ok(options)
     }
 
-    /// All prefixes of a client that has tracked as `before` says.
+    /// Validates the new prefixes, and merges them with those of the client's previous tracking state,
+    /// `before`.
     fn prefixes(&self, before: Option<&ClientTracking>) -> Result<Vec<Vec<u8>>, CommandError> {
         let known = before.map_or(&[][..], |tracking| &tracking.prefixes);
         match () {
@@ -233,7 +237,7 @@ pub fn info(settings: &SessionSettings) -> Reply {
     ])
 }
 
-/// `CLIENT GETREDIR`: 0 is none, -1 no tracking.
+/// `CLIENT GETREDIR`: the ID of the redirect target, 0 if there is none, or -1 if tracking is off.
 pub fn redirection(settings: &SessionSettings) -> i64 {
     let Some(tracking) = &settings.tracking else { return -1 };
     tracking.redirect.map_or(0, |redirect| i64::try_from(redirect.client).unwrap_or(i64::MAX))

@@ -1,5 +1,5 @@
-//! `CLUSTER …`: the cluster as Redis Cluster clients ask for it. Every node is a primary, no slot ever migrates, and
-//! no node ever answers MOVED.
+//! The `CLUSTER` subcommands, which describe the cluster to Redis Cluster clients. Every node appears as a
+//! master, no slot appears to migrate, and no node ever replies with MOVED.
 
 pub mod render;
 pub mod view;
@@ -51,7 +51,7 @@ pub fn keyslot(args: Args<'_>) -> Reply {
     Reply::Integer(slot_of(args.arg(2)).into())
 }
 
-/// `CLUSTER LINKS`: one link to each peer that is up, standing for those of all workers.
+/// `CLUSTER LINKS`: one entry for each live peer, which summarizes the links of all workers to that peer.
 pub fn links(cx: &ImmediateContext<'_>) -> Reply {
     let link = |(id, queued): (NodeId, usize)| {
         Reply::map([
@@ -69,20 +69,21 @@ pub fn links(cx: &ImmediateContext<'_>) -> Reply {
     )
 }
 
-/// `CLUSTER COUNT-FAILURE-REPORTS id`: this node's own view is the only report there is.
+/// `CLUSTER COUNT-FAILURE-REPORTS id`: 1 if this node considers that node down, and 0 otherwise. Other nodes'
+/// reports are not collected.
 pub fn count_failure_reports(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     let view = view(cx);
     let node = find_node(&view, args.arg(2))?;
     Ok(Reply::Integer(i64::from(!node.is_up)))
 }
 
-/// `CLUSTER REPLICAS id`: no node is a replica of another.
+/// `CLUSTER REPLICAS id`: always empty, because no node is a replica of another node.
 pub fn replicas(cx: &ImmediateContext<'_>, args: Args<'_>) -> CommandResult {
     find_node(&view(cx), args.arg(2))?;
     Ok(Reply::Array(Vec::new()))
 }
 
-/// The member that a client names by its 40 digits.
+/// Finds the member with the 40-digit node ID `id`.
 fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v AdvertisedNode, CommandError> {
     let parsed = std::str::from_utf8(id).ok().and_then(|id| id.parse::<NodeId>().ok());
     parsed
@@ -90,17 +91,18 @@ fn find_node<'v>(view: &'v AdvertisedCluster, id: &[u8]) -> Result<&'v Advertise
         .ok_or_else(|| text_error(format!("ERR Unknown node {}", printable(id))))
 }
 
-/// What a view was built from.
+/// The inputs from which a view was built.
 #[derive(PartialEq)]
 struct ViewCacheKey {
     ring: *const Ring,
     topology: *const Option<Topology>,
     up: Vec<bool>,
-    /// It is for clients that speak TLS.
+    /// Whether the view is for clients that use TLS.
     uses_tls: bool,
 }
 
-/// A view, and what keeps its basis' addresses from being reused.
+/// A cached view. It keeps its ring and topology alive, so that the pointers in `cache_key` cannot be reused
+/// for others.
 struct CachedView {
     cache_key: ViewCacheKey,
     _pinned: (Arc<Ring>, Arc<Option<Topology>>),
@@ -112,7 +114,7 @@ thread_local! {
     static LATEST: RefCell<Option<CachedView>> = const { RefCell::new(None) };
 }
 
-/// The cluster as it is now.
+/// The current view of the cluster, rebuilt only if its inputs have changed.
 pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
     let (ring, topology) = (cx.node.ring(), cx.node.topology.load_full());
     let members: Vec<&Member> =
@@ -131,7 +133,7 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
             advertised_nodes(&members, &cache_key)
         };
         let view = Rc::new(AdvertisedCluster::build(nodes, cx.node.id, &ring, epoch));
-        // Before the cluster has formed, the view depends on the connection: not kept.
+        // Before bootstrap, the view depends on the connection, so it is not cached.
         *latest = topology.is_some().then(|| {
             let pinned = (Arc::clone(&ring), Arc::clone(&topology));
             CachedView { cache_key, _pinned: pinned, view: Rc::clone(&view) }
@@ -140,7 +142,7 @@ pub fn view(cx: &ImmediateContext<'_>) -> Rc<AdvertisedCluster> {
     })
 }
 
-/// Whether the client has dialled the port for TLS.
+/// Whether the client is connected to the TLS port.
 fn uses_tls(cx: &ImmediateContext<'_>) -> bool {
     cx.client.local_address.port() == cx.node.config.load().tls_port
 }
@@ -162,7 +164,8 @@ fn advertised_nodes(members: &[&Member], cache_key: &ViewCacheKey) -> Vec<Advert
     members.iter().zip(&cache_key.up).map(advertise).collect()
 }
 
-/// This node before its cluster has formed: at the address the client has dialled.
+/// This node before bootstrap. Unless `announce-host` is set, it advertises the address that the client
+/// connected to.
 fn standalone_node(cx: &ImmediateContext<'_>) -> AdvertisedNode {
     let config = cx.node.config.load();
     let tls_port = config.announce_tls_port.unwrap_or(config.tls_port);

@@ -1,4 +1,5 @@
-//! `CLUSTER NODES`, `SLOTS`, `SHARDS` and `INFO` as Redis 7.2 writes them, from a [`AdvertisedCluster`].
+//! Renders an [`AdvertisedCluster`] for `CLUSTER NODES`, `SLOTS`, `SHARDS` and `INFO`, in the formats of
+//! Redis 7.2.
 
 use std::fmt::Write;
 
@@ -12,8 +13,8 @@ pub fn nodes(view: &AdvertisedCluster) -> Reply {
     Reply::verbatim(lines.concat())
 }
 
-/// The line of one node: `id host:port@peer-port flags primary ping pong epoch link slots…`. Ping and pong times
-/// are 0: there is no such exchange.
+/// The line of one node: `id host:port@peer-port flags master ping pong epoch link slots…`. The ping and pong
+/// times are 0, because Gyre does not use Redis's cluster bus.
 fn node_line(view: &AdvertisedCluster, node: &AdvertisedNode) -> String {
     let AdvertisedNode { id, host, port, peer_port, .. } = node;
     let (flags, link) = match (*id == view.myself, node.is_up) {
@@ -31,7 +32,7 @@ fn node_line(view: &AdvertisedCluster, node: &AdvertisedNode) -> String {
     line
 }
 
-/// `CLUSTER SLOTS`: one node a range.
+/// `CLUSTER SLOTS`: lists one node per slot range.
 pub fn slots(view: &AdvertisedCluster) -> Reply {
     let entry = |range: &AdvertisedRange| {
         let node = view.nodes.get(range.node)?;
@@ -76,9 +77,10 @@ fn shard_node(node: &AdvertisedNode) -> Reply {
     Reply::map(fields.into_iter().chain(tls_port))
 }
 
-/// `CLUSTER INFO`. A slot with a live majority counts as `ok`, one with fewer live replicas as `pfail` (it is
-/// served at ONE), one without any as `fail`. The state is `fail` if some slot has no live majority, or if
-/// this node does not serve yet: it `is_ready` once it has compared clocks and loaded the ACL users.
+/// `CLUSTER INFO`. A slot with a live majority counts as `ok`, one with fewer live replicas as `pfail` (it
+/// can be served at ONE), and one without any as `fail`. The state is `fail` if some slot has no live
+/// majority, or if `is_ready` is false. A node is ready once it has compared its clock with its peers and
+/// loaded the ACL users.
 pub fn info(view: &AdvertisedCluster, is_ready: bool) -> Reply {
     let health = view.health;
     let serving = view.nodes.iter().filter(|node| !node.ranges.is_empty()).count();
@@ -107,7 +109,7 @@ mod tests {
     fn text(reply: &Reply) -> String {
         match reply {
             Reply::Verbatim { text, .. } => String::from_utf8(text.clone()).unwrap(),
-            other => panic!("not a text: {other:?}"),
+            other => panic!("not a text reply: {other:?}"),
         }
     }
 

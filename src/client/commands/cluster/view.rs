@@ -1,8 +1,8 @@
-//! The cluster as Redis Cluster clients are shown it: every slot at one node that is alive.
+//! The cluster as it is advertised to Redis Cluster clients: every slot is assigned to one live node.
 //!
-//! Any node coordinates any key, so what is shown decides only how many hops a request takes. A slot is shown at the
-//! first live node of its preference list, then at the first live node clockwise, so that each slot appears exactly
-//! once (Jedis needs that) and never at a node that is down.
+//! Any node can coordinate any key, so the assignment only affects how many hops a request takes. A slot is
+//! assigned to the first live node of its preference list or, if there is none, to the next live node on the
+//! ring. Each slot therefore appears exactly once, which Jedis requires, and never on a node that is down.
 
 use gyre_cluster::node::NodeId;
 use gyre_cluster::ring::{Coverage, Ring};
@@ -19,13 +19,13 @@ pub struct AdvertisedNode {
     /// The client port for TLS; 0 = none.
     pub tls_port: u16,
     pub peer_port: u16,
-    /// Whether this node reaches it.
+    /// Whether the local node considers this member up.
     pub is_up: bool,
-    /// The slots shown at it, as runs with both ends included, ascending.
+    /// The slots assigned to this member, as inclusive ranges in ascending order.
     pub ranges: Vec<(Slot, Slot)>,
 }
 
-/// A run of slots shown at one node, both ends included.
+/// An inclusive range of slots that is assigned to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AdvertisedRange {
     pub first: Slot,
@@ -34,22 +34,22 @@ pub struct AdvertisedRange {
     pub node: usize,
 }
 
-/// The cluster at one moment.
+/// A snapshot of the cluster as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdvertisedCluster {
     /// The members, this node among them.
     pub nodes: Vec<AdvertisedNode>,
     pub myself: NodeId,
-    /// All slots, ascending; empty before the cluster has formed.
+    /// All slot ranges in ascending order; empty before bootstrap.
     pub ranges: Vec<AdvertisedRange>,
-    /// How well the slots are served.
+    /// How many slots have a live majority, a live minority or no live replica.
     pub health: Coverage,
     /// The epoch of the topology; 0 before there is one.
     pub epoch: u64,
 }
 
 impl AdvertisedCluster {
-    /// The view of `ring` when `nodes` are its members, their `ranges` still empty.
+    /// Builds the view of `ring`. `nodes` are its members, and their `ranges` must be empty.
     pub fn build(
         mut nodes: Vec<AdvertisedNode>,
         myself: NodeId,
@@ -74,7 +74,7 @@ impl AdvertisedCluster {
         AdvertisedCluster { nodes, myself, ranges, health, epoch }
     }
 
-    /// The member of that id.
+    /// The member with the given ID.
     pub fn node(&self, id: NodeId) -> Option<&AdvertisedNode> {
         position(&self.nodes, id).and_then(|index| self.nodes.get(index))
     }
@@ -85,7 +85,7 @@ impl AdvertisedCluster {
     }
 }
 
-/// Where `slot` is shown, as an index into `nodes`, which are sorted by id.
+/// The node to which `slot` is assigned, as an index into `nodes`, which must be sorted by ID.
 fn owner(nodes: &[AdvertisedNode], ring: &Ring, slot: Slot) -> Option<usize> {
     let replica = ring.replicas(slot).iter().copied().find(|id| is_up(nodes, *id));
     position(nodes, replica.or_else(|| ring.fallbacks(slot).find(|id| is_up(nodes, *id)))?)
@@ -101,13 +101,14 @@ fn position(nodes: &[AdvertisedNode], id: NodeId) -> Option<usize> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    //! Tests, and the views that other tests start from.
+    //! Tests, and a fixture that other modules' tests share.
 
     use gyre_cluster::ring::RingMember;
 
     use super::*;
 
-    /// A view of nodes 1 to `count`, three replicas, those in `down` dead; this node is node 1.
+    /// The view from node 1 of a cluster of nodes 1 to `count`, with three replicas per slot. The nodes in
+    /// `down` are down.
     pub(in super::super) fn view(count: u64, down: &[u64]) -> (AdvertisedCluster, Ring) {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let members: Vec<RingMember> = ids.iter().map(|&id| RingMember::new(id, 150)).collect();

@@ -11,9 +11,11 @@ use crate::client::commands::gather::gather;
 use crate::client::commands::{CommandError, CommandResult};
 
 impl CommandContext {
-    /// One page of the keys of database `db` from ring position prefix `from` (0 to 2^32) on, at the read level,
-    /// at most about `keys_max` of them: a page ends between two positions, never within one. A page may be empty
-    /// and yet not be the last.
+    /// Reads one page of the keys of database `db` at the connection's read level, between the ring position
+    /// prefixes `from` and `end` (0 to 2^32).
+    ///
+    /// `keys_max` is an approximate limit, because keys with the same position are never split across pages.
+    /// An empty page is not necessarily the last.
     pub async fn scan(&self, db: u8, from: u64, end: u64, keys_max: usize) -> Result<KeysPage, CommandError> {
         let outcome = self.worker.execute(|core, shell, now, tag| {
             core.scan(shell, now, tag, db, from, end, keys_max, self.levels.read_level());
@@ -52,7 +54,8 @@ impl CommandContext {
         }))
     }
 
-    /// How many live keys `slots` have, by database number, asking one replica of each. Further databases have none.
+    /// Counts the live keys in `slots`, using one replica of each slot. The result is indexed by database
+    /// number. Databases beyond its end have no keys.
     pub async fn count(&self, slots: &SlotSet) -> Result<Vec<KeyCount>, CommandError> {
         match self.worker.execute(|core, shell, now, tag| core.count(shell, now, tag, slots)).await {
             Outcome::Counted(counts) => Ok(counts),

@@ -1,4 +1,5 @@
-//! How the receipts of a command's writes reach its connection.
+//! Passes the [receipts](gyre_cluster::receipt) of a command's writes to its connection, where `WAIT` uses
+//! them.
 
 use std::rc::Rc;
 
@@ -17,7 +18,8 @@ impl CommandContext {
         outcome
     }
 
-    /// Keeps `receipts` with the connection, or with the command if that runs for another worker or node.
+    /// Stores `receipts` in the connection, or in the command's context if the connection is on another
+    /// worker or node.
     pub fn add_receipts(&self, receipts: impl IntoIterator<Item = Receipt>) {
         for receipt in receipts {
             match self.connection() {
@@ -27,7 +29,8 @@ impl CommandContext {
         }
     }
 
-    /// The same context for a read that the key's primary executes like a write. Its timeout must not lower the count of `WAIT`.
+    /// A copy of this context that discards receipts. It is for reads that the key's primary executes like
+    /// writes: if one of them times out, that must not lower the count that `WAIT` returns.
     pub fn without_receipts(&self) -> CommandContext {
         CommandContext { connection_index: u32::MAX, effects: Rc::default(), ..self.copy() }
     }

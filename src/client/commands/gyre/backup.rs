@@ -1,7 +1,7 @@
-//! A node's part of `gyre backup` and `gyre restore`.
+//! The server side of `gyre backup` and `gyre restore`.
 //!
-//! No client names a path. A checkpoint lies in the data directory under the id of its connection, is read by that connection alone,
-//! and goes with it.
+//! Clients cannot choose paths. A checkpoint is stored in the data directory under the ID of the connection
+//! that created it. Only that connection can read it, and it is deleted when the connection closes.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -24,13 +24,14 @@ use crate::client::scripts::is_client_db;
 use crate::client::table;
 use crate::worker::node::Node;
 
-/// In the data directory.
+/// The subdirectory of the data directory that holds the checkpoints.
 const CHECKPOINTS: &str = "checkpoints";
 const CHUNK_BYTES: u64 = 1 << 20;
-/// How often it is looked whether the connection of a checkpoint is still there.
+/// How often to check whether the connection that owns a checkpoint is still open.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `GYRE BACKUP`: makes a checkpoint, and answers its files. `GYRE BACKUP file offset`: the next bytes of one.
+/// `GYRE BACKUP` creates a checkpoint and lists its files. `GYRE BACKUP file offset` returns a chunk of one
+/// file.
 pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if let Some(user) = cx.restrictions()
         && !table::resolve(args.args()).is_ok_and(|command| user.may_read_all(command, args.args()))
@@ -53,7 +54,7 @@ pub async fn backup(cx: &CommandContext, args: &Arguments) -> CommandResult {
     }
 }
 
-/// Whether `name` stays in the directory that it is joined to.
+/// Whether `name` is a single path component, so that it cannot escape the directory that it is joined to.
 pub fn is_plain_name(name: &str) -> bool {
     Path::new(name).file_name().is_some_and(|last| last == name)
 }
@@ -109,7 +110,7 @@ async fn remove_with_connection(cx: CommandContext, dir: PathBuf) {
     spawn_blocking(move || remove(&dir));
 }
 
-/// Removes those that an earlier process has left in the data directory `dir`.
+/// Removes the checkpoints that an earlier process left in the data directory `dir`.
 pub fn remove_checkpoints(dir: &Path) {
     remove(&dir.join(CHECKPOINTS));
 }
@@ -122,19 +123,22 @@ fn remove(dir: &Path) {
     }
 }
 
-/// `GYRE FORGOTTEN`: in Unix milliseconds. A backup that is not newer may lack deletions whose records are gone here, or soon will be.
+/// `GYRE FORGOTTEN`: the time, in Unix milliseconds, up to which this node has purged tombstones or soon
+/// will. Restoring a backup that is not newer can revive deleted keys.
 pub fn tombstone_cutoff(node: &Node) -> Reply {
     let grace_ms = node.config.load().tombstone_grace_seconds().saturating_mul(1_000);
-    // The grace period may have been shorter once.
+    // Also consider the actual GC watermarks, because the grace period may have been shorter in the past.
     let hidden = (0..SLOTS).map(|slot| node.store.gc_watermark(slot).hidden.millis());
     let watermark = hidden.fold(node.now().wall.0.saturating_sub(grace_ms), u64::max);
-    // So long a deletion may have been under way when the backup was taken, as purging reckons.
+    // Add the time for which tombstone GC assumes that a deletion can be in flight, because a backup may have
+    // missed such a deletion.
     number(watermark.saturating_add(grace_ms / 6))
 }
 
-/// `GYRE RESTORE key database rows`, which are an [encoded](Record::encoded) record. Nil if the database was flushed since.
+/// `GYRE RESTORE key database rows`, where `rows` is an [encoded](Record::encoded) record. Returns null if
+/// the database has been flushed since the rows were written.
 pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
-    // He could make himself another user.
+    // A restricted user could otherwise gain permissions by overwriting the key that stores the ACL users.
     if cx.restrictions().is_some() {
         return Err(CommandError::text("ERR restoring a backup requires a user with all permissions"));
     }
@@ -147,7 +151,7 @@ pub async fn restore(cx: &CommandContext, args: &Arguments) -> CommandResult {
     if rows.newest_version() <= node.store.flush_version(key.db) {
         return Ok(Reply::Null);
     }
-    // Nothing could overwrite such a row.
+    // No later write could overwrite a row whose timestamp is too far in the future.
     if node.clock.observe(rows.newest_version().hlc, cx.now()).is_err() {
         return Err(CommandError::text(
             "ERR the key's timestamp is in the future according to this node's clock",

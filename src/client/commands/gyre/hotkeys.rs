@@ -1,4 +1,4 @@
-//! `GYRE HOTKEYS`: which keys the clients of this node ask for most.
+//! `GYRE HOTKEYS`: the keys that this node's clients access most often.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -34,10 +34,11 @@ pub async fn hotkeys(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(Reply::Array(entries.await?))
 }
 
-/// So many keys with their databases, and their reads and writes in a second; the hottest first.
+/// The `count` hottest keys, the hottest first, as `((database, key), (reads, writes))`. The rates are per
+/// second.
 pub async fn hottest(cx: &CommandContext, count: usize) -> Vec<((u8, Vec<u8>), (u64, u64))> {
     let mut keys: HashMap<(u8, Vec<u8>), (u64, u64)> = HashMap::new();
-    // What the cluster keeps for itself, such as its users, is in databases beyond.
+    // Omit internal keys, such as the ACL users. They are in databases beyond the configured number.
     let databases = cx.node().config.load().databases;
     let client_keys = cx.hot_keys().await.into_iter().filter(|hot_key| usize::from(hot_key.db) < databases);
     for HotKey { db, key, reads, writes } in client_keys {

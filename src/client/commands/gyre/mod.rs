@@ -1,4 +1,5 @@
-//! `GYRE …`: this node's view of the cluster ([`status`]), key placement, and anti-entropy.
+//! The `GYRE` subcommands: this node's view of the cluster ([`status`]), key placement, anti-entropy, ring
+//! transitions and backups.
 
 pub mod backup;
 pub mod hotkeys;
@@ -21,7 +22,7 @@ use crate::worker::node::Node;
 
 pub use topology::topology;
 
-/// `GYRE RING`: all of it, or where one key is.
+/// `GYRE RING [KEY key]`: the whole ring, or the placement of one key.
 pub fn ring(node: &Node, args: Args<'_>) -> CommandResult {
     match (args.len(), args.arg(2)) {
         (2, _) => Ok(status::ring(node)),

@@ -1,4 +1,4 @@
-//! `GYRE REPAIR STATUS`: how repair stands, as a RESP map.
+//! `GYRE REPAIR STATUS`: the progress of anti-entropy, as a RESP map.
 
 use gyre_cluster::repair::{PairState, PairStatus, RepairStatus, TransferStats};
 use gyre_protocol::Reply;
@@ -7,7 +7,8 @@ use gyre_storage::{Hlc, UnixMillis};
 use crate::client::commands::args::number;
 use crate::worker::node::Node;
 
-/// The answer to `GYRE REPAIR STATUS`: settings, the slot compared longest ago, sums, and a map for each peer.
+/// The reply to `GYRE REPAIR STATUS`: the settings, the least recently verified slot, totals, and a map for
+/// each peer.
 pub fn reply(node: &Node) -> Reply {
     let (control, now, config) = (node.control.load(), node.now().wall, node.config.load());
     let status = &control.repair;
@@ -50,7 +51,7 @@ pub fn oldest_seconds(status: &RepairStatus, now: UnixMillis, started: UnixMilli
         .map(|(clock, _)| age(clock, now).unwrap_or_else(|| now.0.saturating_sub(started.0) / 1_000))
 }
 
-/// Seconds since `clock`; `None` if that is never.
+/// Seconds since `timestamp`; `None` if it is zero, which means "never".
 fn age(clock: Hlc, now: UnixMillis) -> Option<u64> {
     (clock > Hlc::ZERO).then(|| now.0.saturating_sub(clock.millis()) / 1_000)
 }

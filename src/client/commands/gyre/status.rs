@@ -1,4 +1,4 @@
-//! `GYRE STATUS`, `GYRE RING` and `GYRE HINTS`: what this node knows of the cluster, as RESP maps.
+//! `GYRE STATUS`, `GYRE RING` and `GYRE HINTS`: this node's view of the cluster, as RESP maps.
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,7 @@ use crate::control::clocks;
 use crate::worker::maintenance;
 use crate::worker::node::Node;
 
-/// The answer to `GYRE STATUS`: the cluster, this node, and a map for each member.
+/// The reply to `GYRE STATUS`: fields for the cluster and this node, and a map for each member.
 pub fn status(node: &Node) -> Reply {
     let topology = node.topology.load();
     let ring = node.ring();
@@ -51,7 +51,7 @@ pub fn status(node: &Node) -> Reply {
     Reply::map(pairs)
 }
 
-/// How this node's clock stands to the others', and what an operator should know of it.
+/// The status fields that compare this node's clock with its peers, and the [`warnings`].
 fn clock(node: &Node) -> [(&'static str, Reply); 5] {
     let control = node.control.load();
     let ahead_ms = node.clock.ahead_ms(node.now().wall);
@@ -64,18 +64,18 @@ fn clock(node: &Node) -> [(&'static str, Reply); 5] {
     ]
 }
 
-/// What an operator should know of this node's clock and store.
+/// Warnings for the operator about this node's clock and store.
 pub fn warnings(node: &Node) -> Vec<String> {
     let clock_warnings = clocks::warnings(&node.control.load(), &node.clock, node.now());
     clock_warnings.into_iter().chain(maintenance::warning(node)).collect()
 }
 
 fn millis(micros: i64) -> f64 {
-    // Exact enough for three centuries.
+    // An `f64` represents microseconds exactly for almost three centuries.
     micros as f64 / 1_000.0
 }
 
-/// The answer to `GYRE RING`: runs of slots with the same preference list, in order.
+/// The reply to `GYRE RING`: the ranges of slots that have the same preference list, in order.
 pub fn ring(node: &Node) -> Reply {
     let topology = node.topology.load();
     let ring = node.ring();
@@ -99,7 +99,7 @@ pub fn ring(node: &Node) -> Reply {
     Reply::map(pairs)
 }
 
-/// The answer to `GYRE HINTS`: what this node keeps for nodes that missed it.
+/// The reply to `GYRE HINTS`: the hints that this node holds for nodes that missed writes.
 pub fn hints(node: &Node) -> Reply {
     let (counts, now) = (node.store.hint_counts(), node.now().wall);
     let topology = node.topology.load();
@@ -195,7 +195,8 @@ fn describe(node: &Node, ring: &Ring, member: &Member, skews: &[Skew]) -> Reply 
     ])
 }
 
-/// What `peer` says of itself: "ok", "stopping", "full" if its disk is, or "failed" if its store accepts nothing any more.
+/// The health that `peer` reports: "ok", "stopping", "full" if its disk is full, or "failed" if its store no
+/// longer accepts writes.
 pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     let health = |store, otherwise| match store {
         StoreHealth::Failed => "failed",
@@ -210,12 +211,13 @@ pub fn health_of(node: &Node, peer: NodeId) -> Option<&'static str> {
     Some(health(peer_state.store, if peer_state.is_stopping { "stopping" } else { "ok" }))
 }
 
-/// How suspicious the silence of `peer` was at the last round of gossip; `None` for this node and before a heartbeat.
+/// The phi accrual suspicion level of `peer` at the last gossip round; `None` for this node, and before the
+/// peer's first heartbeat.
 pub fn phi_of(node: &Node, peer: NodeId) -> Option<f64> {
     node.control.load().peer(peer).and_then(|view| view.phi)
 }
 
-/// Runs of slots whose preference lists are equal, order included: first slot, last slot, list.
+/// The ranges of consecutive slots with identical preference lists, as (first slot, last slot, list).
 fn ranges(ring: &Ring) -> Vec<(u16, u16, Vec<NodeId>)> {
     let mut ranges: Vec<(u16, u16, Vec<NodeId>)> = Vec::new();
     for slot in 0..gyre_storage::SLOTS {

@@ -1,4 +1,4 @@
-//! What `GYRE STATUS` tells of purging.
+//! The tombstone GC fields of `GYRE STATUS`.
 
 use gyre_cluster::node::NodeId;
 use gyre_protocol::Reply;

@@ -1,4 +1,4 @@
-//! `GYRE TOPOLOGY`: how the ring changes, and orders for it.
+//! `GYRE TOPOLOGY`: shows, starts and cancels ring transitions.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::client::commands::args::{is, number};
 use crate::client::commands::{CommandError, CommandResult};
 use crate::worker::node::Node;
 
-/// `GYRE TOPOLOGY`: how it stands; `LEAVE [node [DEAD]]`, `SET node [VNODES n] [RACK name]`, `FACTOR n`, `CANCEL`,
-/// `RECOVER node ...`: orders.
+/// `GYRE TOPOLOGY`. Without arguments, reports the current transition. `LEAVE [node [DEAD]]`,
+/// `SET node [VNODES n] [RACK name]`, `FACTOR n`, `CANCEL` and `RECOVER node ...` change the topology.
 pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
     let argv: Vec<&[u8]> = (2..args.len()).map(|index| args.arg(index)).collect();
     match argv[..] {
@@ -40,7 +40,8 @@ pub fn topology(node: &Node, args: Args<'_>) -> CommandResult {
     }
 }
 
-/// Has `member` hand on what it owns, and leave; or, if it is dead, others copy that from each other.
+/// Removes `member` from the cluster. A live member first transfers its data to the new owners. The data of a
+/// dead member is copied from the remaining replicas.
 fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
     update_topology(node, |topology, at| {
         let member = find(topology, member)?;
@@ -68,7 +69,8 @@ fn leave(node: &Node, member: &[u8], is_dead: bool) -> CommandResult {
     })
 }
 
-/// Goes on without `members`, which are lost, though they are so many that the others can decide nothing.
+/// Forces the cluster to continue without the lost `members`, when too few owners remain for a Paxos
+/// majority.
 fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
     update_topology(node, |topology, at| {
         let mut lost = BTreeSet::new();
@@ -91,7 +93,7 @@ fn recover(node: &Node, members: &[&[u8]]) -> CommandResult {
     })
 }
 
-/// Gives `member` another weight or rack.
+/// Changes the number of virtual nodes or the rack of `member`.
 fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
     update_topology(node, |topology, at| {
         let id = find(topology, member)?.id;
@@ -114,7 +116,8 @@ fn set(node: &Node, member: &[u8], options: &[&[u8]]) -> CommandResult {
     })
 }
 
-/// Changes the document as `update` says, unless that says why not.
+/// Applies `update` to the topology. If `update` returns an error, nothing changes and the client receives
+/// that error.
 fn update_topology(
     node: &Node,
     update: impl FnOnce(&mut Topology, Version) -> Result<(), String>,
@@ -138,7 +141,7 @@ fn update_topology(
     }
 }
 
-/// The member whose id begins with `name`, or that has this address.
+/// Finds the member whose ID begins with `name`, or whose address is `name`.
 fn find<'a>(topology: &'a Topology, name: &[u8]) -> Result<&'a Member, String> {
     let name = String::from_utf8_lossy(name);
     let is_named = |member: &&Member| {
@@ -157,7 +160,7 @@ fn parse_number<T: std::str::FromStr>(arg: &[u8]) -> Option<T> {
     std::str::from_utf8(arg).ok()?.parse().ok()
 }
 
-/// The change that is under way, in a line: its step, how far it is, and what it waits for.
+/// A one-line description of the current ring transition: its step, its progress, and what it is waiting for.
 pub fn describe_transition(node: &Node) -> Option<String> {
     let (topology, control) = (node.topology.load(), node.control.load());
     let topology = (**topology).as_ref()?;
@@ -173,7 +176,7 @@ pub fn describe_transition(node: &Node) -> Option<String> {
     Some(format!("{}: {percent} %, {bytes} copied{remaining}{waiting}", step.name()))
 }
 
-/// How far the node `id` says that it is with the plan of `epoch`.
+/// The progress that node `id` has reported for the transition step `epoch`.
 pub fn progress(node: &Node, control: &ControlStatus, epoch: u64, id: NodeId) -> TransitionProgress {
     let reported =
         control.peer(id).and_then(|view| view.node_state.as_ref()).map(|peer_state| peer_state.progress);
@@ -181,7 +184,7 @@ pub fn progress(node: &Node, control: &ControlStatus, epoch: u64, id: NodeId) ->
     reported.filter(|reported| reported.epoch == epoch).unwrap_or_default()
 }
 
-/// The step of the change that is under way, what it waits for, and how far each node is.
+/// The step of the current ring transition, what it is waiting for, and the progress of each node.
 fn status(node: &Node) -> Reply {
     let (topology, control) = (node.topology.load(), node.control.load());
     let Some(topology) = (**topology).as_ref() else {

@@ -1,6 +1,6 @@
-//! `INFO`: what tools and drivers read about a server, in the fields of Redis 7.2, and Gyre's own section.
+//! `INFO`: the fields of Redis 7.2, which tools and drivers read, plus a section for Gyre.
 //!
-//! Fields that count what does not exist here (replicas, forks) are 0.
+//! Fields for features that Gyre does not have, such as Redis replicas and forks, are 0.
 
 pub mod process;
 pub mod sections;
@@ -25,10 +25,10 @@ use process::Process;
 use sections::Section;
 use text::{InfoText, hundredths};
 
-/// How long keys may take to be counted: they only do after a start.
+/// How long `INFO` waits for the key counts. They are slow only just after a node has started.
 const KEY_COUNT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// `INFO [section …]`. All of it is known at once, but for the keys by database.
+/// `INFO [section …]`. Only the keyspace section has to wait for other nodes.
 pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
     let sections = sections::selected(&args.from(1).collect::<Vec<_>>());
     let is_counted = sections.contains(&Section::Keyspace);
@@ -38,7 +38,7 @@ pub async fn info(cx: &CommandContext, args: &Arguments) -> CommandResult {
     Ok(cx.with_immediate_context(|cx| text_of(cx, &sections, &counts)).unwrap_or(Reply::Null))
 }
 
-/// The chosen sections; of each database there are as many keys as counted.
+/// Renders `sections`. `counts` holds the key counts by database.
 pub fn text_of(cx: &ImmediateContext<'_>, sections: &[Section], counts: &[KeyCount]) -> Reply {
     let config = cx.node.config.load();
     let mut text = InfoText::default();
@@ -85,7 +85,7 @@ fn server(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.field("uptime_in_days", uptime / 86_400);
     text.field("hz", 10);
     text.field("configured_hz", 10);
-    // As Redis: Unix seconds, 24 bits.
+    // As in Redis: the low 24 bits of the Unix time in seconds.
     text.field("lru_clock", cx.now.wall.0 / 1000 % (1 << 24));
     let executable = std::env::current_exe().unwrap_or_default();
     text.field("executable", executable.display());
@@ -132,7 +132,7 @@ fn gyre(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     coordination(text, cx);
 }
 
-/// Counters of the coordinators of all workers, since the start.
+/// Counters since startup, summed over the coordinators of all workers.
 fn coordination(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let all = cx.node.coordinators();
     text.field("digest_mismatches", all.iter().map(|coordinator| coordinator.digest_mismatches).sum::<u64>());
@@ -163,7 +163,8 @@ fn clients(text: &mut InfoText, cx: &ImmediateContext<'_>, config: &Config) {
     text.zeros(&["clients_in_timeout_table", "total_blocking_keys", "total_blocking_keys_on_nokey"]);
 }
 
-/// `used_memory` is the resident set: it is what the machine lacks, caches and memtables included.
+/// `used_memory` is the resident set size: all memory that the process occupies, including caches and
+/// memtables.
 fn memory(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     let (process, store) = (Process::read(), cx.node.store.stats());
     let config = cx.node.config.load();
@@ -236,7 +237,7 @@ fn stats(text: &mut InfoText, cx: &ImmediateContext<'_>) {
     text.field("total_error_replies", metrics.errors().iter().map(|(_, count)| count).sum::<u64>());
 }
 
-/// Every node is a primary to clients, and none has the kind of replica that Redis means.
+/// Clients see every node as a master without replicas in Redis's sense.
 fn replication(text: &mut InfoText, run_id: &str) {
     text.section("Replication");
     text.field("role", "master");
@@ -300,7 +301,7 @@ fn cluster_mode(text: &mut InfoText, config: &Config) {
     text.field("cluster_enabled", u8::from(config.client_mode == ClientMode::Cluster));
 }
 
-/// Further databases are Gyre's own.
+/// Lists only the first `databases` databases. Higher numbers are internal to Gyre.
 fn keyspace(text: &mut InfoText, databases: usize, counts: &[KeyCount]) {
     text.section("Keyspace");
     for (db, count) in counts.iter().enumerate().take(databases).filter(|(_, count)| count.keys > 0) {

@@ -1,21 +1,21 @@
-//! What the operating system says about this process: memory and processor time, from Linux's `/proc`. Elsewhere, and
-//! where a figure is missing, it is 0.
+//! Memory and CPU statistics of this process, from Linux's `/proc`. A value is 0 if it is missing, as on
+//! other operating systems.
 
 use std::fs;
 
-/// Clock ticks a second in `/proc/self/stat`: `USER_HZ`, 100 on every architecture of Linux in use.
+/// Clock ticks per second in `/proc/self/stat`: `USER_HZ`, which is 100 on all current Linux architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// The process at one moment.
+/// A snapshot of the process's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Process {
     /// Memory in use, in bytes (resident set).
     pub resident_bytes: u64,
-    /// The most it ever was.
+    /// The peak resident set size, in bytes.
     pub resident_peak_bytes: u64,
-    /// Processor time in user mode, in milliseconds.
+    /// CPU time in user mode, in milliseconds.
     pub user_millis: u64,
-    /// Processor time in the kernel, in milliseconds.
+    /// CPU time in the kernel, in milliseconds.
     pub system_millis: u64,
     /// Memory of the machine, in bytes.
     pub machine_bytes: u64,
@@ -23,7 +23,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// This process, now.
+    /// Reads the current statistics of this process.
     pub fn read() -> Process {
         let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
         let status = text("/proc/self/status");
@@ -39,15 +39,15 @@ impl Process {
     }
 }
 
-/// The field `name` of a text of lines `name  number kB`, in bytes.
+/// The value of the field `name` in bytes, from a `text` whose lines have the form `name  number kB`.
 fn kib_field(text: &str, name: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(name));
     let number = value.and_then(|value| value.split_whitespace().next()?.parse::<u64>().ok());
     number.unwrap_or(0).saturating_mul(1024)
 }
 
-/// User and system milliseconds of `/proc/self/stat` (proc(5): fields 14 and 15). The name in parentheses, field 2,
-/// may hold spaces and parentheses.
+/// The user and system CPU time in milliseconds, from fields 14 and 15 of `/proc/self/stat` (see proc(5)).
+/// Field 2, the process name in parentheses, may itself contain spaces and parentheses.
 fn processor_millis(stat: &str) -> (u64, u64) {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let mut fields = after_name.split_whitespace().skip(11);

@@ -1,4 +1,4 @@
-//! Which sections of `INFO` a client asks for.
+//! The sections of `INFO`, and how a request selects them.
 
 use crate::client::commands::args::is;
 
@@ -6,20 +6,20 @@ use crate::client::commands::args::is;
 pub enum Section {
     /// The process and its version.
     Server,
-    /// Gyre's own: the node in its cluster.
+    /// Specific to Gyre: the node and its cluster.
     Gyre,
     /// Client connections.
     Clients,
     Memory,
     /// Loading and durability.
     Persistence,
-    /// Sums over all commands.
+    /// Totals over all commands.
     Stats,
-    /// What Redis says of replication.
+    /// Redis's replication fields.
     Replication,
-    /// Processor time.
+    /// CPU time.
     Cpu,
-    /// Modules: none.
+    /// Always empty, because Gyre has no modules.
     Modules,
     /// Calls by command.
     Commandstats,
@@ -27,13 +27,13 @@ pub enum Section {
     Errorstats,
     /// Latency percentiles by command.
     Latencystats,
-    /// Whether clients should take this for Redis Cluster.
+    /// Whether clients should treat the server as a Redis Cluster.
     Cluster,
-    /// What is stored.
+    /// Key counts by database.
     Keyspace,
 }
 
-/// All sections in the order of the text, by the names that clients use, and whether they come unasked.
+/// All sections in output order, each with its name and whether it is included by default.
 const SECTIONS: [(Section, &str, bool); 14] = [
     (Section::Server, "server", true),
     (Section::Gyre, "gyre", true),
@@ -51,7 +51,7 @@ const SECTIONS: [(Section, &str, bool); 14] = [
     (Section::Keyspace, "keyspace", true),
 ];
 
-/// The sections that the arguments behind `INFO` name, each once, in the order of the text. Unknown names name none.
+/// The sections that the arguments of `INFO` select, each once, in output order. Unknown names are ignored.
 pub fn selected(names: &[&[u8]]) -> Vec<Section> {
     let has = |name: &str| names.iter().any(|given| is(given, name));
     let (all, default) = (has("all") || has("everything"), names.is_empty() || has("default"));

@@ -15,19 +15,19 @@ impl InfoText {
         self.put(format_args!("# {title}\r\n"));
     }
 
-    /// Adds a field to the section at hand.
+    /// Adds a field to the current section.
     pub fn field(&mut self, name: impl Display, value: impl Display) {
         self.put(format_args!("{name}:{value}\r\n"));
     }
 
-    /// Adds fields that are 0 because what they count does not exist here.
+    /// Adds fields that are always 0, because Gyre does not have what they count.
     pub fn zeros(&mut self, names: &[&str]) {
         for name in names {
             self.field(name, 0);
         }
     }
 
-    /// Adds a size and, as `…_human`, the same for people.
+    /// Adds a size in bytes, and its human-readable form as the field `<name>_human`.
     pub fn size(&mut self, name: &str, bytes: u64) {
         self.field(name, bytes);
         self.field(format_args!("{name}_human"), human(bytes));
@@ -44,14 +44,14 @@ impl InfoText {
     }
 }
 
-/// `bytes` as Redis shows sizes to people: `894.81K`.
+/// Formats `bytes` in Redis's human-readable form, such as `894.81K`.
 pub fn human(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10)];
     let unit = UNITS.iter().find(|(_, size)| bytes >= *size);
     unit.map_or(format!("{bytes}B"), |(unit, size)| format!("{}{unit}", hundredths(bytes, *size)))
 }
 
-/// `part / whole` with two decimals, rounded down; 0.00 of nothing.
+/// Formats `part / whole` with two decimals, rounded down; `0.00` if `whole` is 0.
 pub fn hundredths(part: u64, whole: u64) -> String {
     let scaled = (u128::from(part) * 100).checked_div(whole.into()).unwrap_or(0);
     format!("{}.{:02}", scaled / 100, scaled % 100)

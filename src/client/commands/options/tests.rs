@@ -1,4 +1,4 @@
-//! What options are taken, and what is said of the others.
+//! Tests of which options are accepted, and of the errors for invalid ones.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! The web page at `/`. Its files are static and need no authentication; it fetches its data from `/overview`.
+//! The web page at `/`. Its files are static and need no authentication; it fetches its data from
+//! `/overview`.
 
 use std::rc::Rc;
 
@@ -8,7 +9,8 @@ use super::{HttpResponse, HttpSession, ok_response};
 use crate::client::commands::CommandContext;
 use crate::client::monitoring::overview;
 
-/// Forbids external resources, framing, and turning strings into markup, because key names are untrusted input.
+/// Forbids external resources, framing, and turning strings into markup, because key names are untrusted
+/// input.
 const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 

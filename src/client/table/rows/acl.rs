@@ -1,11 +1,11 @@
-//! Users and what they may do.
+//! ACL commands, which manage users and their permissions.
 
 use gyre_protocol::Reply;
 
 use crate::client::commands::acl;
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, flags};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command {
     group: Group::Server,
     arity: 2,

@@ -1,9 +1,9 @@
-//! Strings as bit fields.
+//! Commands that treat strings as bitmaps or bit fields.
 
 use crate::client::commands::{bitfield, bits};
 use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Bitmap, categories: categories("bitmap"), ..table::DEFAULTS };
 

@@ -1,9 +1,9 @@
-//! The cluster as Redis Cluster clients ask for it.
+//! The `CLUSTER` subcommands, for Redis Cluster clients.
 
 use crate::client::commands::{cluster, cluster_keys};
 use crate::client::table::{self, CONTAINER, Command, Deprecation, Group, HELP, Handler, flags};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Cluster, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

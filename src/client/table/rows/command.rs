@@ -1,8 +1,8 @@
-//! The table itself.
+//! `COMMAND` and its subcommands, which describe the command table.
 
 use crate::client::table::{self, Command, Group, HELP, Handler, categories, docs, flags, introspect};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Server, categories: categories("connection"), ..table::DEFAULTS };
 

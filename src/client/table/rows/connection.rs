@@ -5,7 +5,7 @@ use gyre_protocol::Reply;
 use crate::client::commands::{client, connection, consistency};
 use crate::client::table::{self, CONTAINER, Command, Deprecation, Group, HELP, Handler, categories, flags};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Connection, categories: categories("connection"), ..table::DEFAULTS };
 

@@ -1,10 +1,10 @@
-//! What a server says about its memory, its slow commands and its delays.
+//! Diagnostic commands: `MEMORY`, `MONITOR`, `SLOWLOG` and `LATENCY`.
 
 use crate::client::commands::{latency, object, slowlog};
 use crate::client::monitoring::monitor;
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Server, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

@@ -1,11 +1,11 @@
-//! How long keys live.
+//! Commands that set, show and cancel the expiry of keys.
 
 use crate::client::commands::expiry;
 use crate::client::commands::expiry::ExpiryFormat;
 use crate::client::commands::options::TimeUnit;
 use crate::client::table::{self, Command, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { categories: categories("keyspace"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

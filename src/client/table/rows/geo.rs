@@ -1,11 +1,11 @@
-//! Places on earth, in sorted sets.
+//! Geospatial commands, which store locations in sorted sets.
 
 use crate::client::batch;
 use crate::client::commands::elements;
 use crate::client::lookup;
 use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, key_after, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Geo, categories: categories("geo"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

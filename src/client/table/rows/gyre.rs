@@ -1,10 +1,10 @@
-//! What Redis does not have.
+//! Commands that are specific to Gyre.
 
 use crate::client::commands::{gyre, replicas, siblings};
 use crate::client::monitoring;
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Gyre, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[
@@ -31,8 +31,8 @@ pub(super) const ROWS: &[Command] = &[
         arity: -2,
         flags: flags("admin noscript loading stale"),
         since: "1.0.0",
-        summary: "List the ring's tokens with their nodes, or the replicas of one key",
-        complexity: "O(T) for T tokens; O(1) with KEY",
+        summary: "List the ring's slot ranges with their replicas, or the replicas of one key",
+        complexity: "O(S) for S slots; O(1) with KEY",
         arguments: "[KEY key:string]",
         ..DEFAULTS
     },
@@ -170,7 +170,8 @@ pub(super) const ROWS: &[Command] = &[
         name: "vc.set",
         handler: Handler::Task(|cx, args| Box::pin(siblings::set(cx, args))),
         arity: -4,
-        // A write with a context needs a dot from the key's primary, which a transaction's write set cannot issue.
+        // A write with a causal context needs a dot (a new entry of the dotted version vector). Only the
+        // key's primary can issue one, so this cannot be buffered in a transaction.
         flags: flags("write denyoom noscript no_multi"),
         categories: categories("string"),
         keys: &[keys(1, 0, 1, "RW update")],

@@ -5,7 +5,7 @@ use crate::client::commands::elements;
 use crate::client::lookup;
 use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Hash, categories: categories("hash"), ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

@@ -1,10 +1,10 @@
-//! HyperLogLogs: about how many different elements there were.
+//! HyperLogLog commands, which estimate the number of distinct elements.
 
 use crate::client::batch;
 use crate::client::commands::{elements, hyperloglog};
 use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Hyperloglog, categories: categories("hyperloglog"), ..table::DEFAULTS };
 

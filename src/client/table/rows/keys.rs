@@ -1,4 +1,4 @@
-//! Keys of any type.
+//! Commands on keys of any type.
 
 use crate::client::commands::object::ObjectSubcommand;
 use crate::client::commands::{dump, keys, object, scan, sort, wait};
@@ -7,7 +7,7 @@ use crate::client::table::{
     self, CONTAINER, Command, Group, HELP, Handler, categories, derived_keys, flags, key_anywhere_after, keys,
 };
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { categories: categories("keyspace"), ..table::DEFAULTS };
 
 const RESTORE: Command = Command {

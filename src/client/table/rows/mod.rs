@@ -1,7 +1,7 @@
-//! The rows of the command table, by chapter.
+//! The entries of the command table, grouped by topic.
 //!
-//! Names, arity, flags, categories, tips and key positions are those of Redis 7.2, so that clients which read `COMMAND_REQUEST`
-//! see what they know. Argument notation: [`super::syntax`].
+//! Names, arity, flags, categories, tips and key positions are those of Redis 7.2, so that clients that read
+//! `COMMAND` get what they expect. See [`super::syntax`] for the notation of arguments.
 
 mod acl;
 mod bitmap;
@@ -27,7 +27,7 @@ mod transactions;
 
 use crate::client::table::Command;
 
-/// All rows. Subcommands stand behind their container.
+/// All entries. Subcommands must directly follow their container.
 pub(super) const SECTIONS: [&[Command]; 21] = [
     connection::ROWS,
     pubsub::ROWS,

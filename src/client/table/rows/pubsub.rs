@@ -5,11 +5,11 @@ use gyre_cluster::pubsub::SubscriptionKind;
 use crate::client::commands::pubsub;
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::PubSub, flags: flags("pubsub loading stale"), ..table::DEFAULTS };
 
-/// What those leave out that change subscriptions.
+/// Default values for the commands that change subscriptions.
 const SUBSCRIBE: Command = Command { arity: -2, flags: flags("pubsub noscript loading stale"), ..DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

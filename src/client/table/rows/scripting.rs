@@ -3,7 +3,7 @@
 use crate::client::commands::{functions, scripting};
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, counted_keys, flags};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Scripting, categories: categories("scripting"), ..table::DEFAULTS };
 

@@ -1,9 +1,9 @@
-//! Operating a server.
+//! Server administration commands.
 
 use crate::client::commands::{config, flush, info, server};
 use crate::client::table::{self, CONTAINER, Command, Group, HELP, Handler, categories, flags};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command = Command { group: Group::Server, ..table::DEFAULTS };
 
 pub(super) const ROWS: &[Command] = &[

@@ -7,7 +7,7 @@ use crate::client::table::{
     self, Command, Deprecation, Group, Handler, categories, counted_keys, flags, keys,
 };
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::SortedSet, categories: categories("sortedset"), ..table::DEFAULTS };
 

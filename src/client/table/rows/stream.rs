@@ -7,7 +7,7 @@ use crate::client::table::{
     self, CONTAINER, Command, Group, HELP, Handler, categories, first_half_after, flags, keys,
 };
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Stream, categories: categories("stream"), ..table::DEFAULTS };
 

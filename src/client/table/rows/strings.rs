@@ -5,7 +5,7 @@ use crate::client::commands::{lcs, multi, strings};
 use crate::client::fast_path;
 use crate::client::table::{self, Command, Deprecation, Group, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::String, categories: categories("string"), ..table::DEFAULTS };
 

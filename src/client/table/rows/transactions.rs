@@ -3,7 +3,7 @@
 use crate::client::commands::transaction;
 use crate::client::table::{self, Command, Group, Handler, categories, flags, keys};
 
-/// What rows leave out.
+/// Default values for the entries in this file.
 const DEFAULTS: Command =
     Command { group: Group::Transactions, categories: categories("transaction"), ..table::DEFAULTS };
 
