@@ -58,7 +58,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     default = os.environ.get("GYRE_BINARY") or os.path.join(ROOT, "target", "release", "gyre")
     parser.add_argument("--binary", default=default, help="gyre binary (default: %(default)s)")
-    parser.add_argument("--screenshots", metavar="DIRECTORY", help="save the screenshots for docs/watching.md")
+    parser.add_argument("--screenshots", metavar="DIRECTORY", help="save the screenshots for docs/monitoring.md")
     options = parser.parse_args()
     expect.set_options(timeout=WAIT_SECONDS * 1000)
     with MonitoredCluster(options.binary) as cluster, sync_playwright() as playwright:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Performs the rolling upgrade of docs/operations.md on a three-node cluster under load.
+"""Performs the rolling upgrade of docs/operations/upgrading.md on a three-node cluster under load.
 
 Every mix of old and new nodes must serve requests and return all acknowledged writes. At the end, the replicas must agree, and the new
 binary must restore a backup made by the old one. The first check that fails raises an exception.

@@ -1,4 +1,4 @@
-# Prometheus alerting rules; see docs/watching.md. GyreNodeDown expects the scrape job to be named gyre.
+# Prometheus alerting rules; see docs/monitoring.md. GyreNodeDown expects the scrape job to be named gyre.
 groups:
   - name: gyre
     rules:

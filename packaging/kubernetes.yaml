@@ -1,4 +1,4 @@
-# A three-node cluster. See docs/operations.md for how to deploy and scale it.
+# A three-node cluster. See docs/operations/installation.md for how to deploy and scale it.
 apiVersion: v1
 kind: Service
 metadata: {name: gyre}

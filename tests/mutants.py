@@ -29,7 +29,7 @@ BUGS = {
     ],
     ("collections", "write_set::tests::a_pushed_element stream::tests::each"): [
         ("a trim watermark covers another actor's elements", "collections/src/write_set.rs", " && id.halves().1 == self.env.actor", ""),
-        ("all replica ranks share one last-delivered ID", "collections/src/stream/state.rs", "{ self.last.min(seen) }", "{ self.last }"),
+        ("all replica ranks share one last-delivered ID", "collections/src/stream/state.rs", "self.last_delivered_id.min(scanned_id)", "self.last_delivered_id"),
     ],
     ("cluster", "coordinator::tests::transactions coordinator::tests::recovery coordinator::locks"): [
         ("an intent is not persisted", "cluster/src/coordinator/transaction/participant.rs", "_ => Steps { logs_intent, logs_record, applies_rows },", "_ => Steps { logs_intent: false, logs_record, applies_rows },"),

@@ -94,7 +94,8 @@ const ORDER: &[&[&str]] = &[
     &["operator"],
     &["accept", "server"],
 ];
-/// Crates whose modules must have no dependency cycles, in any order.
+/// Crates whose modules must have no dependency cycles. Unlike [`ORDER`], this prescribes no particular
+/// order.
 const ACYCLIC_CRATES: &[&str] = &["cluster/src", "protocol/src", "src"];
 
 #[test]
@@ -279,7 +280,7 @@ fn file_violations(text: &str, may_be_long: bool) -> Vec<(usize, String)> {
     if lines > LINES_MAX && !may_be_long {
         found.push((lines, format!("{lines} lines, more than {LINES_MAX}: split the file")));
     }
-    // Split in two, so that this file does not match its own rule.
+    // Each marker is split in two, so that this file does not match its own rule.
     let unfinished =
         [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("unimplemented", "!("), concat!("todo", "!(")];
     for (line, text) in text.lines().enumerate() {

@@ -131,8 +131,8 @@ fn loss(plan: &Plan, world: &mut World) {
         let per_s = |bytes: u64| bytes / plan.loss_s;
         let downs = world.verdicts.iter().filter(|verdict| !verdict.is_up).count();
         println!(
-            "loss {percent} %, {} s: {downs} false suspicions; bytes per node and second {} (busiest node {}), \
-             longest message {}; {:.1} us of CPU per node and second",
+            "loss {percent} %, {} s: {downs} false suspicions; bytes per node per second {} (busiest node {}), \
+             longest message {}; {:.1} us of CPU per node per second",
             plan.loss_s,
             per_s(sum / plan.nodes as u64),
             per_s(busiest),

@@ -2,8 +2,8 @@
 //! each, using real stores and cores but no network.
 //!
 //! The measurements validate a cost model, which is then extrapolated to a billion keys. A million keys in
-//! sixteen slots represent a billion keys, because each slot holds the same number. `docs/performance.md` has
-//! the table.
+//! sixteen slots stand for a billion keys in all slots, because the number of keys per slot is about the
+//! same. `docs/performance.md` has the table.
 //!
 //!     cargo run --release -p gyre-cluster --example repair_figures [KEYS]
 #![allow(
@@ -176,7 +176,7 @@ struct Shape {
     in_range: f64,
 }
 
-/// The shape for `keys` keys spread over all slots.
+/// The model parameters for `keys` keys spread over all slots.
 fn shape(keys: f64) -> Shape {
     let per_slot = keys / SLOTS;
     // A portion has 65,536 keys, but at least one slot and at most 4,096. The first has 256 slots.
@@ -186,7 +186,8 @@ fn shape(keys: f64) -> Shape {
     Shape { portions, in_range: (per_slot * slots).min(keys) }
 }
 
-/// Predicted bytes, including framing, of a session over `keys` keys of which `differ` scattered ones differ.
+/// Predicted bytes, including framing, of a session over `keys` keys of which `differing_keys`, evenly
+/// scattered, differ.
 fn model(keys: f64, differ: f64, Shape { portions, mut in_range }: Shape) -> f64 {
     // The request, the reply, and the notification that the portion is verified.
     let mut bytes = portions * (13.0 + 36.0 + 23.0 + 3.0 * FRAME_BYTES as f64);

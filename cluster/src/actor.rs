@@ -1,8 +1,8 @@
 //! The actor ID under which a process writes its counter and sibling cells.
 //!
-//! Each row of such a cell is computed from the previous one, so a node keeps every record that has a cell of its current
-//! actor, even for a key that it does not own. Such a record holds back tombstone GC. To release it, the node rotates the
-//! ID: later writes start new cells, and the record is no longer needed.
+//! Each row of such a cell is computed from the previous one, so a node keeps every record that has a cell of
+//! its current actor, even for a key that it does not own. Such a record delays tombstone GC. To release the
+//! record, the node rotates the ID: later writes start new cells, and the record is no longer needed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,9 +38,11 @@ impl Actor {
     }
 }
 
-/// Whether `record` has a live counter cell or a sibling dot of an actor for which `is_own` holds.
+/// Whether `record` has a live counter cell, or a sibling version vector entry, of an actor for which
+/// `is_own` holds.
 ///
-/// A sibling cell counts even if another cell supersedes it, because its actor's next row is still computed from it.
+/// A sibling cell counts even if another cell supersedes it, because its actor's next row is still computed
+/// from it.
 #[must_use]
 pub fn has_own_cell(record: &Record, is_own: impl Fn(u64) -> bool) -> bool {
     let has_counter = record.counters().any(|cell| is_own(cell.actor) && cell.base >= record.base());

@@ -1,18 +1,19 @@
 //! Cluster bootstrap: how fresh nodes form exactly one cluster.
 //!
 //! A node without seeds forms a single-node cluster. A node with a persisted topology already belongs to a
-//! cluster and never bootstraps. A fresh node with seeds is either admitted to the cluster of a reachable
-//! node, or bootstraps one together with the other fresh nodes:
+//! cluster and never bootstraps. A node without one is *fresh*. A fresh node with seeds is either admitted to
+//! the cluster of a reachable node, or bootstraps one together with the other fresh nodes:
 //!
-//! 1. Fresh nodes periodically exchange their [`BootstrapStatus`]. From the statuses each node computes its *core*,
-//!    the transitive closure of the seed relation: itself, its seeds, their seeds, and so on. No cluster
-//!    forms while any core node is unresponsive or reports an unreachable seed.
-//! 2. Once the core has been complete and stable for a while, its lowest ID proposes, provided that every
-//!    core node's seeds lead back to it. The proposer requests a [`Promise`] from the core and from all other
-//!    fresh nodes that it can reach.
-//! 3. A node promises one attempt at a time, and persists the promise before replying. It is released only
-//!    when the proposer reports that the attempt has ended ([`BootstrapStatus::aborted_attempts`]), when the proposer restarts,
-//!    still fresh, with a new incarnation, or when the node finds an existing cluster.
+//! 1. Fresh nodes periodically exchange their [`BootstrapStatus`]. From the statuses each node computes its
+//!    *core*, the transitive closure of the seed relation: itself, its seeds, their seeds, and so on. No
+//!    cluster forms while any core node is unresponsive or reports an unreachable seed.
+//! 2. Once the core has been complete and stable for a while, the core node with the lowest ID proposes a
+//!    cluster, provided that every core node's seeds lead back to it. The proposer requests a [`Promise`]
+//!    from the core and from all other fresh nodes that it can reach.
+//! 3. A node promises one attempt at a time, and persists the promise before replying. The promise is
+//!    released only when the proposer reports that the attempt has ended
+//!    ([`BootstrapStatus::aborted_attempts`]), when the proposer restarts, still fresh, with a new
+//!    incarnation, or when the node finds an existing cluster.
 //! 4. When the whole core has promised, and the other nodes have promised or timed out, the proposer persists
 //!    the topology. That write is the commit point that creates the cluster. The proposer then sends the
 //!    topology to all participants, and members send it to any of them that later reports being fresh.
@@ -36,12 +37,12 @@
 //! # Rejoining after disk loss
 //! A node that lost its disk returns under its old ID if the operator has configured that ID. A member sends
 //! it the topology, which lists it as owning data that it does not have. The node reclaims its membership
-//! with an incarnation higher than the recorded one ([`Topology::admit`]), and [`BootstrapEffect::Join`] then reports
-//! that its disk was lost. Under a different ID it is simply a new node.
+//! with an incarnation higher than the recorded one ([`Topology::admit`]), and [`BootstrapEffect::Join`] then
+//! reports that its disk was lost. Under a different ID it is simply a new node.
 //!
 //! If a proposer and its disk are lost permanently, a promise to it stays binding until the operator removes
-//! the promising node's data directory, which holds nothing else yet. [`WaitReason::Promise`] names the proposer
-//! for the log.
+//! the promising node's data directory, which holds nothing else yet. [`WaitReason::Promise`] names the
+//! proposer for the log.
 
 mod admission;
 mod api;
@@ -94,8 +95,8 @@ pub struct Bootstrap {
     /// Whether the node has lost its disk and is reclaiming its membership under the incarnation now in
     /// `options`.
     is_returning: bool,
-    /// Makes this node propose even if it is not the lowest ID. The simulation uses this to create competing
-    /// proposers, since complete views always select a single one.
+    /// Makes this node propose even if it does not have the lowest ID. The simulation uses this to create
+    /// competing proposers, since complete views always select a single one.
     #[cfg(test)]
     is_competing_proposer: bool,
 }

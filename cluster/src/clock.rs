@@ -44,7 +44,8 @@ pub struct ClockDrift {
 pub struct HybridClock {
     last: AtomicU64,
     drift_ms_max: u64,
-    /// The HLC value that a majority of members has reached, in milliseconds. See [`HybridClock::set_majority_hlc`].
+    /// The HLC value that a majority of members has reached, in milliseconds. See
+    /// [`HybridClock::set_majority_hlc`].
     majority_ms: AtomicU64,
     /// Whether the node has a trusted time from which to generate timestamps.
     is_trusted: AtomicBool,
@@ -106,10 +107,11 @@ impl HybridClock {
         self.is_trusted.store(is_trusted, Ordering::Relaxed);
     }
 
-    /// Measures drift from `majority` when that is ahead of the wall clock.
+    /// Records the HLC value that a majority of members has reached. While it is ahead of the wall clock, the
+    /// drift of remote timestamps is measured from it instead.
     ///
-    /// If a majority's HLCs are that far ahead, a majority's wall clocks were wrong at some point, and the
-    /// cluster cannot work if those members are rejected.
+    /// That happens if the wall clocks of a majority were wrong at some point. The cluster could not work if
+    /// the messages of those members were rejected.
     pub fn set_majority_hlc(&self, majority: Hlc) {
         self.majority_ms.store(majority.millis(), Ordering::Relaxed);
     }
@@ -202,7 +204,7 @@ impl HybridClock {
         Hlc(self.last.load(Ordering::Acquire))
     }
 
-    /// Raises the clock to at least `mark`, with no drift check.
+    /// Raises the clock to at least `minimum`, with no drift check.
     ///
     /// Called at startup with the durable high-water mark, so that timestamps cannot regress if the wall
     /// clock was set back while the node was down.

@@ -9,7 +9,8 @@
 //! do the same. An eviction is a deletion on all replicas. Unlike in Redis, writes never wait for eviction.
 //!
 //! This is a state machine. The shell calls [`step`](Evictor::step), passes each step's result to
-//! [`on_measured`](Evictor::on_measured), and reports the deleted victims to [`on_evicted`](Evictor::on_evicted).
+//! [`on_measured`](Evictor::on_measured), and reports the deleted victims to
+//! [`on_evicted`](Evictor::on_evicted).
 
 use std::time::Duration;
 
@@ -19,10 +20,10 @@ use crate::time::{MonoMicros, Now};
 
 /// One in this many sampled keys is evicted, or more if the excess is large.
 const SAMPLES: u64 = 5;
-/// A round evicts until the limit divided by this is free.
+/// A round evicts until `limit / HEADROOM_DIVISOR` bytes are free.
 const HEADROOM_DIVISOR: u64 = 10;
-/// Writes trigger a round only after the limit divided by this has been written, however close the data is to
-/// the limit.
+/// Writes trigger a round only after `limit / WRITE_TRIGGER_DIVISOR` bytes have been written, however close
+/// the data is to the limit.
 const WRITE_TRIGGER_DIVISOR: u64 = 32;
 /// Keys per step: a few milliseconds of work.
 const STEP_KEYS: usize = 4_096;
@@ -136,7 +137,7 @@ pub struct Evictor {
     round: Option<Round>,
     /// Whether a step, or the deletion of its victims, is in progress.
     is_waiting: bool,
-    /// The position prefix at which sampling resumes.
+    /// The ring position at which sampling resumes.
     cursor: u64,
     /// Total bytes written by the store when the last round started.
     written: u64,
@@ -152,20 +153,20 @@ struct Round {
     started_at: MonoMicros,
     /// The slots for which this node is the primary.
     primary_slots: SlotSet,
-    /// The prefix at which size accounting resumes; `None` once sampling has started.
+    /// The ring position at which size accounting resumes; `None` once sampling has started.
     measure_cursor: Option<u64>,
     bytes: u64,
     primary_bytes: u64,
     persistent_bytes: u64,
-    /// Number of prefixes that the sampling cursor has passed.
+    /// Number of ring positions (row key prefixes) that the sampling cursor has passed.
     prefixes_scanned: u64,
     /// Total size of this round's victims.
     freed: u64,
 }
 
 impl Evictor {
-    /// Returns the next step, if one is due. `written` is [`gyre_storage::Store::bytes_written`]; `primary_slots`
-    /// returns the slots for which this node is the primary.
+    /// Returns the next step, if one is due. `bytes_written` is [`gyre_storage::Store::bytes_written`];
+    /// `primary_slots` returns the slots for which this node is the primary.
     pub fn step(
         &mut self,
         now: Now,
@@ -292,7 +293,7 @@ impl Round {
             .retain(|sample| usize::from(sample.db) < limit.databases && limit.policy.rank(sample).is_some());
         samples.sort_by_key(|sample| limit.policy.rank(sample));
         let default_quota = samples.iter().map(|sample| sample.bytes).sum::<u64>().div_ceil(SAMPLES);
-        // Evict enough to reach the share in one pass around the ring.
+        // Evict enough to free this node's share in one pass around the ring.
         let freed_target =
             share.min(self.freed + default_quota.max(scale(share, sampled, self.primary_bytes)));
         samples.retain(|sample| {
@@ -311,7 +312,7 @@ impl Round {
     }
 }
 
-/// Returns `amount * some / all` without overflow.
+/// Returns `amount * numerator / denominator` without overflow.
 fn scale(amount: u64, numerator: u64, denominator: u64) -> u64 {
     u64::try_from(u128::from(amount) * u128::from(numerator) / u128::from(denominator.max(1)))
         .unwrap_or(u64::MAX)

@@ -31,8 +31,8 @@ pub const CHUNK_STREAMS_MAX: usize = 4;
 /// Maximum total size of the open chunked messages, excluding the largest, per link and direction.
 pub const CONCURRENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// Once `1 / ARRIVED_PART` of a chunked message has arrived, its full size is allocated. A later reallocation
-/// would briefly hold two copies.
+/// Once `1 / PREALLOCATE_DIVISOR` of a chunked message has arrived, its full size is allocated. A later
+/// reallocation would briefly hold two copies.
 const PREALLOCATE_DIVISOR: usize = 8;
 
 const CHUNK: u8 = 1;

@@ -18,16 +18,16 @@
 //! The handshake authenticates the endpoints but does not encrypt the connection. For encryption, run it over
 //! TLS.
 //!
-//! **Secret rotation.** An acceptor may [accept a second secret](Handshake::with_alternate_secret), and replies with
-//! the one that the dialer proved.
+//! **Secret rotation.** An acceptor may [accept a second secret](Handshake::with_alternate_secret), and
+//! computes its own proof with the secret that the dialer used.
 //!
 //! **Identity fencing.** If a data directory is copied, two processes run under one node ID. If an
 //! authenticated dialer is not the process that the acceptor knows to be alive under that ID, it receives
 //! TAKEN and exits. If the two processes connect to each other, the one that started later exits.
 //!
-//! **Stale data directories.** Each side also sends the latest [incarnation](crate::incarnation) that it knows of the
-//! other. A node that does not recognize that start is running on an older copy of its data directory, and
-//! finds out before it receives any request.
+//! **Stale data directories.** Each side also sends the latest [incarnation](crate::incarnation) that it
+//! knows of the other. A node that does not recognize that incarnation is running on an older copy of its
+//! data directory, and finds out before it receives any request.
 //!
 //! Each message is `"GYRE\n" | type: u8 | payload length: u16 | payload`, little-endian and at most
 //! [`HANDSHAKE_BYTES_MAX`] in total. After the last message, the connection carries [frames](crate::frame).
@@ -79,7 +79,7 @@ impl fmt::Debug for ClusterSecret {
 pub struct NodeIdentity {
     /// The configured cluster name, at most [`CLUSTER_NAME_BYTES_MAX`] long.
     pub cluster_name: String,
-    /// The ID of the node's cluster, or 0 while the node is fresh.
+    /// The ID of the node's cluster, or 0 while the node is fresh (has not joined one).
     pub cluster_id: u128,
     pub node: NodeId,
     pub incarnation: u64,
@@ -104,7 +104,7 @@ pub struct AuthenticatedPeer {
     pub last_seen_incarnation: u64,
 }
 
-/// The local worker that takes a link opened by a peer's `worker`, on a node with `workers` client workers.
+/// The local worker that handles a link opened by a peer's `worker`, on a node with `workers` client workers.
 ///
 /// The links in both directions join the same pair of workers, so that a worker's requests and replies travel
 /// together. Control planes pair with each other, so their messages never queue behind client requests.
@@ -206,7 +206,7 @@ enum State {
 pub struct Handshake {
     own: Introduction,
     secret: ClusterSecret,
-    /// A second secret that a dialer may prove instead.
+    /// A second secret that a dialer may use instead.
     alternate_secret: Option<ClusterSecret>,
     state: State,
     /// The payloads of HELLO and CHALLENGE, which the proofs cover.
@@ -233,8 +233,9 @@ impl Handshake {
         handshake
     }
 
-    /// Starts the handshake of an incoming connection, which is assigned to the dialer's [partner](partner_worker)
-    /// among this node's `workers` client workers. `nonce` must be fresh random bytes.
+    /// Starts the handshake of an incoming connection, which is assigned to the dialer's
+    /// [partner](partner_worker) among this node's `workers` client workers. `nonce` must be fresh random
+    /// bytes.
     pub fn accept(own: &NodeIdentity, workers: u16, secret: &ClusterSecret, nonce: Nonce) -> Handshake {
         Handshake::new(own, 0, secret, nonce, State::AwaitsHello { workers })
     }

@@ -4,18 +4,18 @@
 //! copies of one directory therefore do not start with the same incarnation. Peers remember a node's latest
 //! incarnation and send it in every [handshake](crate::handshake).
 //!
-//! If a directory does not know that incarnation, it is stale: another process, possibly on another machine,
-//! has since acknowledged writes as this node. The node then continues under a higher incarnation, and serves
-//! no replica reads until anti-entropy has completed.
+//! If a directory's history lacks that incarnation, the directory is stale: another process, possibly on
+//! another machine, has since acknowledged writes as this node. The node then continues under a higher
+//! incarnation, and serves no replica reads until anti-entropy has completed.
 //!
 //! ```text
-//! incarnations: u64 ascending, at most STARTS_MAX        big-endian
+//! incarnations: u64 ascending, at most INCARNATIONS_MAX        big-endian
 //! ```
 
 use crate::wire::Malformed;
 
 /// Number of incarnations that a directory remembers. Older ones count as known, because a peer that knows no
-/// later one has simply been away for that long.
+/// later one has simply been disconnected for that many restarts.
 pub const INCARNATIONS_MAX: usize = 1_024;
 
 /// The incarnations that a data directory has recorded, in ascending order. The last belongs to the running
@@ -29,7 +29,8 @@ impl IncarnationHistory {
         self.0.last().copied().unwrap_or_default()
     }
 
-    /// Whether the directory knows `incarnation`. Zero means "none" and is always known.
+    /// Whether `incarnation` is in the history, or older than all of it. Zero means "none" and is always
+    /// known.
     pub fn knows(&self, incarnation: u64) -> bool {
         self.0.first().is_none_or(|first| incarnation < *first) || self.0.binary_search(&incarnation).is_ok()
     }
@@ -88,7 +89,7 @@ mod tests {
         assert!(original.current() > before && copy.knows(before) && original.knows(before));
         assert!(
             !copy.knows(original.current()),
-            "the copy does not know it, although the copy has had more starts"
+            "the copy lacks the original's incarnation, although it has had more starts"
         );
         assert!(!original.knows(copy.current()));
         assert!(original.knows(original.current()) && original.knows(0));

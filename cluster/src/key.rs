@@ -81,7 +81,7 @@ mod tests {
             let bytes = vec![7u8; length];
             let key = KeyRef::new(3, &bytes);
             assert_eq!(KeyBuf::of(key).key(), key);
-            for projection in [Projection::WholeIfReady, Projection::Elements(b"places")] {
+            for projection in [Projection::WholeIfReady, Projection::Elements(b"elements")] {
                 assert_eq!(
                     KeyBuf::of(key.with_projection(projection)).key(),
                     key.with_projection(projection)

@@ -1,4 +1,4 @@
-//! Peer latency estimation, which determines when to send a speculative retry.
+//! Peer latency estimation, which determines when to send a hedged request (speculative retry).
 
 use histogram::{Config, Histogram};
 
@@ -14,13 +14,15 @@ const SAMPLES_MIN: u64 = 100;
 /// Number of samples between recomputations of the estimate.
 const REFRESH_SAMPLES: u64 = 64;
 
-/// A decaying histogram of latencies: counts are halved every 4,096 samples, so that the estimate follows the last few
-/// thousand. (Cassandra's `SPECULATIVE_RETRY 99p` keeps an exponentially decaying reservoir per table instead.)
+/// A decaying histogram of latencies: counts are halved every 4,096 samples, so that the estimate follows the
+/// last few thousand. (Cassandra's `SPECULATIVE_RETRY 99p` keeps an exponentially decaying reservoir per
+/// table instead.)
 #[derive(Clone, Debug)]
 pub struct LatencyEstimator {
     recent: Histogram,
     total: u64,
-    /// The estimate as of the last multiple of [`REFRESH_SAMPLES`] samples. Cached because every read uses it.
+    /// The estimate as of the last multiple of [`REFRESH_SAMPLES`] samples. Cached because every read uses
+    /// it.
     p99: Option<u64>,
 }
 

@@ -19,7 +19,7 @@ pub enum Consistency {
 
 impl Consistency {
     /// The number of replies required. `replicas` is the length of the preference list, including down nodes,
-    /// so that both sides of a network partition can never have a majority.
+    /// so that the two sides of a network partition can never both have a majority.
     #[must_use]
     pub const fn needed(self, replicas: usize) -> usize {
         match self {
@@ -168,8 +168,8 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Creates a quorum that needs `needed` of the replicas in the bitmask `mask`. If there are fewer, it
-    /// is lost from the start.
+    /// Creates a quorum that requires acknowledgments from `needed` of the replicas in `mask`. If there are
+    /// fewer, it is lost from the start.
     #[must_use]
     pub fn of(mask: u8, needed: usize) -> Quorum {
         let needed = u8::try_from(needed).unwrap_or(u8::MAX);
@@ -195,8 +195,8 @@ impl Quorum {
         self.failed &= !self.acked;
     }
 
-    /// Records that replica `index` will not acknowledge: it rejected the request, died, or was never sent
-    /// it.
+    /// Records that replica `index` will not acknowledge: it rejected the request or went down, or the
+    /// request was never sent.
     pub fn fail(&mut self, index: usize) {
         self.failed |= bit(index) & !self.acked;
     }
@@ -249,7 +249,7 @@ impl Quorum {
         }
     }
 
-    /// Whether the quorum would be met if the replicas in the bitmask `more` also acknowledged.
+    /// Whether the quorum would be met if the replicas in the bitmask `additional` also acknowledged.
     #[must_use]
     pub fn is_met_with(&self, more: u8) -> bool {
         let acked = self.acked | more;
@@ -295,7 +295,8 @@ mod tests {
         }
     }
 
-    /// Columns: needed, replicas, replies in order (`+i` acknowledged, `-i` failed), verdict, acked, settled.
+    /// Columns: needed, replicas, replies in order (`+i` acknowledged, `-i` failed), status, acked, and
+    /// whether no reply is pending.
     const TABLE: &str = "
         1 1  .           pending 0 no
         1 1  +0          met     1 yes
@@ -339,7 +340,7 @@ mod tests {
     }
 
     /// Columns: each set as its replica indexes and required count, the replicas that have acknowledged, and
-    /// the verdict.
+    /// the status.
     const JOINT_TABLE: &str = "
         012:1            .   pending
         012:2            .   pending

@@ -9,7 +9,8 @@ use crate::rmw::{RmwError, RmwReply};
 /// The result of an operation. Every started operation ends with exactly one outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// A write, or the flush version of a FLUSHDB, has met its consistency level with this version.
+    /// A write or a FLUSHDB has met its consistency level. Holds the version of the write, or the flush
+    /// version.
     Written(Version),
     /// The result of a read: the newest record, which may be absent, deleted or expired (see
     /// [`Record::view`]).
@@ -24,8 +25,9 @@ pub enum Outcome {
     /// A transaction aborted without effect, because its reads were stale or other transactions had locked
     /// its keys.
     Stale {
-        /// Identifies the locks that remain reserved for the retry for a while, and gives the retry priority
-        /// over younger transactions. To give up, commit an empty transaction under this ID.
+        /// The ID under which to retry. The transaction's locks stay reserved for this ID for a while, and it
+        /// gives the retry priority over younger transactions. To give up, commit an empty transaction under
+        /// this ID.
         retry_id: RequestId,
         /// Whether other replicas are ahead of this node, so that the retry must read at the client's read
         /// level.
@@ -38,7 +40,7 @@ pub enum Outcome {
         /// Keys that only some of the queried replicas have, or on which they differ. A read must resolve
         /// each.
         unresolved: Vec<Vec<u8>>,
-        /// The position prefix at which the next page begins, or `None` at the end of the requested range.
+        /// The ring position at which the next page begins, or `None` at the end of the requested range.
         next: Option<u64>,
     },
     /// Live key counts, indexed by database number. Databases beyond the end are empty.

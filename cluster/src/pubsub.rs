@@ -171,8 +171,8 @@ impl PubSubRouter {
         }
     }
 
-    /// Subscribes `subscriber` to `name` if `is_subscribed`, and unsubscribes it otherwise. Returns whether anything
-    /// changed.
+    /// Subscribes `subscriber` to `name` if `is_subscribed`, and unsubscribes it otherwise. Returns whether
+    /// anything changed.
     pub fn set_subscription(
         &mut self,
         subscriber: TrackingClientId,
@@ -241,7 +241,7 @@ impl PubSubRouter {
 
     /// Resyncs one worker's subscriptions to node `to`. `is_on_worker` selects that worker's clients.
     ///
-    /// `send` returns `false` if a step cannot be sent. The resync then stops, and `to` continues to treat
+    /// `send` returns `false` if a message cannot be sent. The resync then stops, and `to` continues to treat
     /// this node's subscriptions as unknown and to forward every message to it.
     pub fn resync(
         &self,
@@ -267,7 +267,7 @@ impl PubSubRouter {
     }
 
     /// Applies an announcement that node `from` sent over `source`: the start of a resync, a subscriber count
-    /// delta, or the end of a resync. Other steps are ignored.
+    /// delta, or the end of a resync. Other messages are ignored.
     pub fn apply(&mut self, source: AnnouncementSource, from: NodeId, message: &PubSubMessage<'_>) {
         self.remote.apply(source, from, message);
         if matches!(message, PubSubMessage::ResyncStart | PubSubMessage::ResyncEnd { .. }) {

@@ -2,8 +2,9 @@
 //! `WAIT` is built on them.
 //!
 //! A receipt accompanies the outcome of every write, across nodes if the write was forwarded. If
-//! acknowledgments are still outstanding, it names an entry in the ledger of the coordinating worker, which
-//! [refreshes](crate::coordinator::Coordinator::refresh) it on request.
+//! acknowledgments are still outstanding, it names an entry in the *ledger* of the coordinating worker, the
+//! table of acknowledgment counts of its recent writes. That worker
+//! [refreshes](crate::coordinator::Coordinator::refresh_receipt) the receipt on request.
 
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader, put_option};
@@ -44,14 +45,15 @@ impl Receipt {
         Receipt { acked, pending: None }
     }
 
-    /// The ledger that can refresh it; `None` if its count is final.
+    /// The ledger that can refresh this receipt; `None` if its count is final.
     #[must_use]
     pub fn ledger(&self) -> Option<LedgerId> {
         self.pending.map(|range| range.ledger)
     }
 
-    /// One receipt for the writes of both. It never counts more than either, but it can count less: the merged range includes the
-    /// entries between the two, and receipts of different ledgers merge into a final count.
+    /// Combines two receipts into one that covers the writes of both. Its count is never higher than that of
+    /// either, but it can be lower: the merged range includes the entries between the two, and receipts of
+    /// different ledgers merge into a final count.
     #[must_use]
     pub fn merge(self, other: Receipt) -> Receipt {
         let ranges = self.pending.zip(other.pending).filter(|(a, b)| a.ledger == b.ledger);

@@ -47,7 +47,7 @@ pub struct RingMember {
 }
 
 impl RingMember {
-    /// Creates a member with its own rack and its own tokens.
+    /// Creates a member with no rack and its own tokens.
     #[must_use]
     pub fn new(id: NodeId, vnodes: u32) -> RingMember {
         RingMember { id, rack: None, vnodes, token_source: id }
@@ -378,7 +378,7 @@ fn rack_numbers<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<u32> {
     members.map(|member| number(member.rack.as_deref())).collect()
 }
 
-/// The vnodes of `members`, sorted by token. Token `i` is `murmur3_x64_128(member.tokens ‖ i)`, both
+/// The vnodes of `members`, sorted by token. Token `i` is `murmur3_x64_128(member.token_source ‖ i)`, both
 /// big-endian (u64, u32).
 fn place_vnodes<'a>(members: impl Iterator<Item = &'a RingMember>) -> Vec<Vnode> {
     let mut vnodes = Vec::new();

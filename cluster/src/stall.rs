@@ -2,8 +2,8 @@
 //!
 //! TCP alone cannot detect a stall: the kernel of a frozen process still acknowledges data, and an idle link
 //! is legitimately silent. A link therefore sends a Ping once it has been silent for [`PING_AFTER`] while a
-//! caller is waiting. From then on a reply is due regardless of other requests, and the link counts as
-//! stalled until it makes progress.
+//! caller is waiting. From then on the peer owes a reply, whatever other requests are outstanding, and the
+//! link counts as stalled until it makes progress.
 
 use std::time::Duration;
 

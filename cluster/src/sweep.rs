@@ -3,16 +3,16 @@
 //! Once per interval, a pass processes the due entries of the expiry index ([`gyre_storage::Store::sweep`])
 //! in bounded steps. After each step the sweeper pauses in proportion to the step's duration, like Garage's
 //! tranquilizer (`background/tranquilizer.rs`), so it backs off when the disk or CPU is busy. Here the
-//! proportion drops from [`PAUSE_FACTOR_MAX`] to zero as the sweeper falls behind. A burst of expirations may take
-//! minutes to clear, since readers never see expired rows. But space must still be reclaimed if rows keep
-//! expiring faster than a throttled sweeper can remove them.
+//! proportion drops from [`PAUSE_FACTOR_MAX`] to zero as the sweeper falls behind. A burst of expirations may
+//! take minutes to clear, since readers never see expired rows. But space must still be reclaimed if rows
+//! keep expiring faster than a throttled sweeper can remove them.
 //!
 //! A row is due once it has been expired for the allowed clock drift, because until then a reader's clock may
 //! still be before its expiry. The caller must pass a time that has been checked against the peers
 //! ([`crate::clock`]).
 //!
-//! The caller calls [`step`](Sweeper::step) after [`wait`](Sweeper::wait) has elapsed, and reports the result
-//! of each step with [`on_step_done`](Sweeper::on_step_done).
+//! The caller calls [`step`](Sweeper::step) after [`next_step_delay`](Sweeper::next_step_delay) has elapsed,
+//! and reports the result of each step with [`on_step_done`](Sweeper::on_step_done).
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Polling interval while a step is running.
 const RUNNING_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with [`Sweeper::on_step_done`].
+/// A step for the caller to run with [`gyre_storage::Store::sweep`] and report with
+/// [`Sweeper::on_step_done`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SweepRequest {
     pub pass: SweepPass,
@@ -108,7 +109,7 @@ impl Sweeper {
         Some(SweepRequest { pass, until, limit: STEP_ENTRIES })
     }
 
-    /// Reports the `result` of a step, or `None` if it failed, and its duration.
+    /// Reports the duration and the `result` of a step. `result` is `None` if the step failed.
     pub fn on_step_done(&mut self, now: MonoMicros, elapsed: Duration, result: Option<SweepStep>) {
         let Phase::Running { started_at, deadline } = self.phase else { return };
         let next_pass = Phase::Idle { until: (started_at + self.interval).max(now) };

@@ -1,20 +1,22 @@
 //! The topology: the cluster's membership and metadata, replicated to every node as a state-based CRDT.
 //!
 //! Merging keeps the latest [plan](Plan), which the owners decide by Paxos. It also keeps the greatest entry,
-//! [operator directive](Directive) and [expiry](MemberExpiry) of each member, and the greatest flush version of each
-//! database. Merging is therefore commutative, associative and idempotent: nodes that have received the same
-//! topologies agree, regardless of order.
+//! [operator directive](Directive) and [expiry](MemberExpiry) of each member, and the greatest flush version
+//! of each database. Merging is therefore commutative, associative and idempotent: nodes that have received
+//! the same topologies agree, regardless of order.
 //!
 //! ```text
 //! format: u8 = 4 | cluster id: u128 | cluster name: text
-//! epoch, routed since: u64 | layout | transition: option of { step: u8 | layout | dead owners: u16 × u64 }
-//!   layout: replication factor: u8 | owners: u16 × { id, disk: u64 | rack: option of text | vnodes: u32 | tokens: u64 }
+//! epoch, routed since: u64 | layout | transition: option of { phase: u8 | layout | dead owners: u16 × u64 }
+//!   layout: replication factor: u8 | owners: u16 × { id, disk: u64 | rack: option of text | vnodes: u32
+//!                                                  | token source: u64 }
 //! members: u16 × { id, incarnation, revision, disk: u64 | client address | TLS port: u16 | peer address
 //!                  | rack: option of text | vnodes: u32 | build: text }
 //! directives: option of { hlc, node: u64 | replication factor: u8 }
-//!         u16 × { id, hlc, node: u64 | own: u8 = 0, rack: option of text, vnodes: u32; leave: u8 = 1, dead: 2 }
+//!         u16 × { id, hlc, node: u64 | directive }
+//!   directive: 0 (own) followed by { rack: option of text | vnodes: u32 }, 1 (leave), or 2 (leave as dead)
 //! flush versions: u16 × { database: u8 | hlc, node: u64 }
-//! expired members: u16 × { id, incarnation, returned: u64 }
+//! expired members: u16 × { id, incarnation, rejoin incarnation: u64 }
 //! ```
 //! Integers are little-endian. A text is a length (u16) followed by its bytes. An address is a text and a
 //! port (u16). An option is the byte 0, or the byte 1 followed by the item. Lists are sorted by their first
@@ -216,8 +218,8 @@ impl Topology {
     /// incarnation with writes from the lost disk.
     ///
     /// # Errors
-    /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left. Also [`TopologyError::TooManyMembers`]
-    /// and [`TopologyError::InvalidMember`].
+    /// [`TopologyError::IdAlreadyUsed`] if a member with this ID has left. Also
+    /// [`TopologyError::TooManyMembers`] and [`TopologyError::InvalidMember`].
     pub fn admit(&mut self, member: &Member) -> Result<TopologyChanges, TopologyError> {
         let id = member.id;
         if !member.is_valid() {

@@ -19,16 +19,18 @@ use gyre_storage::{Hlc, KeyChange, KeyRef, Record, UnixMillis, Version};
 pub const STALENESS_DEFAULT: Duration = Duration::from_secs(1);
 /// A batch of writes that would cause more invalidations than this invalidates everything instead.
 const INVALIDATIONS_MAX: usize = 1 << 20;
-/// Up to this many entries are invalidated by name when a member stops reporting its writes.
+/// When a member stops reporting its writes, a table of up to this many entries is invalidated key by key.
+/// For a larger one, each client is told to discard its whole cache.
 const NAMED_INVALIDATIONS_MAX: usize = 1 << 16;
-/// The number of entries is limited, which bounds the memory of names up to this length.
+/// Key names up to this length need no size accounting, because the limit on the number of entries bounds
+/// their memory.
 const UNCOUNTED_NAME_BYTES_MAX: usize = 128;
-/// The limit on all longer names together. Beyond it, clients may not cache keys with such names.
+/// Limit on the total size of all longer key names. Beyond it, clients may not cache keys with such names.
 const LONG_NAMES_BYTES_MAX: usize = 64 << 20;
 /// A sentinel version that is newer than any real one.
 pub const UNKNOWN_VERSION: Version = Version { hlc: Hlc(u64::MAX), node: u64::MAX };
 
-/// Identifies a connection whose client caches keys. The caller assigns the IDs.
+/// Identifies a client connection, for client-side caching and for pub/sub. The caller assigns the IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TrackingClientId(pub u128);
 
@@ -38,17 +40,18 @@ pub struct Invalidation {
     pub client: TrackingClientId,
     /// The key to invalidate, or `None` for the client's whole cache.
     pub key: Option<Bytes>,
-    /// The database of the key, if the reader is notified because of a prefix (`BCAST`) and may never have read it.
+    /// The database of the key, if the client is notified because of a prefix (`BCAST`) and may never have
+    /// read it.
     pub broadcast_db: Option<u8>,
 }
 
 impl Invalidation {
-    /// `client` has read `key`, and must discard its value.
+    /// An invalidation of `key`, which `client` has read.
     pub fn key(client: TrackingClientId, key: Vec<u8>) -> Invalidation {
         Invalidation { client, key: Some(key.into()), broadcast_db: None }
     }
 
-    /// `client` must discard all cached values.
+    /// An invalidation of the whole cache of `client`.
     pub fn all(client: TrackingClientId) -> Invalidation {
         Invalidation { client, key: None, broadcast_db: None }
     }
@@ -80,7 +83,7 @@ pub struct TrackingTable {
 
 #[derive(Debug)]
 struct Entry {
-    /// Empty if there was no space for it. The value is then never cached.
+    /// The key's name, or empty if there was no space for it. The value is then never cached.
     name: Vec<u8>,
     /// Number of reads in flight.
     reads: usize,
@@ -97,7 +100,7 @@ struct CachedValue {
     expiry: Option<UnixMillis>,
 }
 
-/// What `name` counts against [`LONG_NAMES_BYTES_MAX`].
+/// The number of bytes that `name` counts toward [`LONG_NAMES_BYTES_MAX`].
 fn long_name_bytes(name: &[u8]) -> usize {
     if name.len() > UNCOUNTED_NAME_BYTES_MAX { name.len() } else { 0 }
 }
@@ -129,7 +132,8 @@ impl TrackingTable {
         self.is_up_to_date
     }
 
-    /// Registers the start of a read of `key` by `client`. A call to [`TrackingTable::finish_read`] must follow.
+    /// Registers the start of a read of `key` by `client`. A call to [`TrackingTable::finish_read`] must
+    /// follow.
     ///
     /// If the table already has `entries_max` entries, another entry is evicted and its invalidation is
     /// returned.
@@ -168,8 +172,8 @@ impl TrackingTable {
         now: UnixMillis,
     ) -> bool {
         let Some(entry) = self.entries.get_mut(&(key_hash, client)) else { return false };
-        // Only a plain record has a version that covers all earlier writes. One actor's cell may be newer
-        // than an unseen write by another.
+        // Only a plain record (one without per-actor cells or elements) has a version that covers all earlier
+        // writes. One actor's cell may be newer than an unseen write by another.
         let version = record.filter(|record| record.is_plain()).map_or(Version::ZERO, Record::base);
         let is_fresh =
             record.is_some() && (entry.newest_write == Version::ZERO || entry.newest_write <= version);
@@ -210,7 +214,8 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Calls [`TrackingTable::on_write`] for each of `changes`, and bounds the number of invalidations returned.
+    /// Calls [`TrackingTable::on_write`] for each of `changes`, and bounds the number of invalidations
+    /// returned.
     pub fn on_writes<'a>(
         &mut self,
         changes: impl Iterator<Item = (KeyRef<'a>, Version)>,
@@ -270,8 +275,9 @@ impl TrackingTable {
         clients.into_iter().map(Invalidation::all).collect()
     }
 
-    /// Like [`TrackingTable::invalidate_all`], but names the keys. node-redis applies an invalidation of all keys only
-    /// to the replies that it has already processed, and would cache one that arrives just before it.
+    /// Like [`TrackingTable::invalidate_all`], but sends one invalidation per key. The node-redis client
+    /// applies an invalidation of all keys only to the replies that it has already processed, so it would
+    /// still cache a reply that arrives just before the invalidation.
     fn invalidate_by_name(&mut self) -> Vec<Invalidation> {
         let cached = self.entries.iter().filter(|(_, entry)| entry.cached.is_some());
         let named = cached.map(|(&(_, client), entry)| Invalidation::key(client, entry.name.clone()));
@@ -280,8 +286,8 @@ impl TrackingTable {
         invalidations
     }
 
-    /// Sets the client's cached value for a key to `cached`. Returns an invalidation for the previous value, if
-    /// there was one.
+    /// Sets the client's cached value for a key to `cached`. Returns an invalidation for the previous value,
+    /// if there was one.
     fn set_cached(
         &mut self,
         id: (u64, TrackingClientId),

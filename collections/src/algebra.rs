@@ -140,7 +140,8 @@ fn union<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
 /// The difference: elements of the first source whose names are in no other source.
 pub(crate) fn diff<'a>(sources: &[Source<'a>]) -> impl Iterator<Item = &'a Element> {
     let first = sources.first().copied();
-    // Probing every other source for every element would cost their product, so the smaller ones are merged.
+    // Probing every source for every element would take O(elements × sources), so the sources that are
+    // smaller than the first are merged into one set.
     let is_smaller = |other: &Source<'_>| first.is_some_and(|first| other.len() < first.len());
     let (smaller, larger): (Vec<Source<'a>>, Vec<Source<'a>>) =
         sources.iter().skip(1).copied().partition(is_smaller);

@@ -38,8 +38,8 @@ fn hmset(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionReply, Colle
     put_all(key, args, "ERR wrong number of arguments for 'hmset' command").map(|_| CollectionReply::Ok)
 }
 
-/// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error for a field without a
-/// value.
+/// Sets field-value pairs, and returns the number of fields added. `arity_error` is the error for a field
+/// without a value.
 fn put_all(
     key: &mut KeyWriteSet,
     args: &[&[u8]],

@@ -28,14 +28,14 @@ fn add(key: &mut KeyWriteSet, elements: &[&[u8]]) -> Result<CollectionReply, Col
     Ok(CollectionReply::Integer(is_new.into()))
 }
 
-/// The last step of `PFMERGE`: merges the HyperLogLogs `strings` into the key.
+/// The last step of `PFMERGE`: merges the encoded HyperLogLogs in `strings` into the key.
 fn merge(key: &mut KeyWriteSet, strings: &[&[u8]]) -> Result<CollectionReply, CollectionError> {
     let others = union(strings)?;
     key.add_to_sketch(|sketch| sketch.merge(&others))?;
     Ok(CollectionReply::Ok)
 }
 
-/// `PFCOUNT`: the estimated cardinality of the union of the HyperLogLogs `strings`.
+/// `PFCOUNT`: the estimated cardinality of the union of the encoded HyperLogLogs in `strings`.
 pub fn count(strings: &[&[u8]]) -> Result<u64, CollectionError> {
     Ok(estimate(&union(strings)?))
 }

@@ -1,12 +1,12 @@
 //! Commands on hashes, sets, sorted sets, lists and streams, as pure functions of a key's elements.
 //!
-//! A single-key command runs on the client's node if it only reads, and on the key's primary if it may write.
-//! It reads and modifies a write set ([`KeyWriteSet`]) and returns a reply. Its changes become one row, an element
-//! patch ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command runs again, so it
-//! must depend only on its write set and its arguments.
+//! A single-key command runs on the node that received it if it only reads, and on the key's primary if it
+//! may write. It reads and modifies a write set ([`KeyWriteSet`]) and returns a reply. Its changes become one
+//! row, an element patch ([`gyre_storage::Patch`]). If the compare-and-set of that row fails, the command
+//! runs again, so it must depend only on its write set and its arguments.
 //!
-//! A [multi-key command](MultiKeyCommand) runs on the client's node. It only reads its source keys, and may return a
-//! value that replaces a destination key.
+//! A [multi-key command](MultiKeyCommand) runs on the node that received it. It only reads its source keys,
+//! and may return a value that replaces a destination key.
 
 mod algebra;
 mod args;

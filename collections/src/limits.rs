@@ -13,14 +13,14 @@ pub(crate) const REPEATED_REPLY_BYTES_MAX: usize = 128 << 20;
 /// Maximum length of a consumer group or consumer name, in bytes.
 const STREAM_NAME_BYTES_MAX: usize = 1 << 10;
 
-/// Checks the size of a reply that contains `elements`, each taking `reply_bytes`. Only repetitions count: the rest is
-/// proportional to the stored data.
+/// Checks the size of a reply that contains `elements`, each taking `reply_bytes`. Only repetitions count:
+/// the rest is proportional to the stored data.
 pub(crate) fn check_repetitions<'a>(
     elements: impl Iterator<Item = &'a Element> + Clone,
     reply_bytes: impl Fn(&Element) -> usize,
 ) -> Result<(), CollectionError> {
     let (mut seen, mut bytes) = (BTreeSet::new(), 0);
-    // Most replies are too small to need the set.
+    // Most replies are under the limit even with their repetitions, so skip the search for those.
     let mut sums = elements.clone().scan(0, |sum, element| {
         *sum += reply_bytes(element);
         Some(*sum)

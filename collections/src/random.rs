@@ -10,8 +10,9 @@ use crate::{CollectionError, CollectionReply, KeyWriteSet};
 
 const OUT_OF_RANGE: CollectionError = CollectionError::text("ERR value is out of range");
 
-/// Handles the arguments `[count [with_values]]`. Returns one element's name without a count, `count`
-/// distinct elements if it is positive, and `-count` elements with possible repeats if it is negative.
+/// Implements `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`, whose arguments are `[count [values_option]]`.
+/// Returns one element's name without a count, `count` distinct elements if it is positive, and `-count`
+/// elements with possible repeats if it is negative.
 pub(crate) fn sample_reply(
     key: &mut KeyWriteSet,
     kind: ElementKind,

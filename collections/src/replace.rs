@@ -8,8 +8,8 @@ use crate::{CollectionError, CollectionReply, End, KeyWriteSet, NewCollection, S
 
 pub(crate) const COMMANDS: &[SingleKeyCommand] = &[SingleKeyCommand { name: "gyre.replace", run: replace }];
 
-/// Builds the arguments of `gyre.replace` that set a key to `collection` with `expiry`. With `only_if_absent`, the key
-/// must not exist yet.
+/// Builds the arguments of `gyre.replace` that set a key to `collection` with `expiry`. With
+/// `only_if_absent`, the key must not exist yet.
 pub fn replace_args(
     only_if_absent: bool,
     expiry: Option<UnixMillis>,

@@ -2,8 +2,8 @@
 //!
 //! 1. [`SortOptions::parse`] parses the arguments.
 //! 2. [`SortOptions::lookups`] lists the values to sort by (`BY`). The caller reads them.
-//! 3. [`SortOptions::run`] sorts, and determines the values to return (`GET`) for the elements within `LIMIT`.
-//!    The caller reads them.
+//! 3. [`SortOptions::run`] sorts, and determines the values to return (`GET`) for the elements within
+//!    `LIMIT`. The caller reads them.
 //! 4. [`SortResult::values`] builds the reply, or the list to store ([`SortOptions::store`]).
 
 use std::cmp::Ordering;
@@ -198,8 +198,8 @@ impl SortOptions {
 }
 
 impl SortResult {
-    /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes, excluding
-    /// the values that are looked up.
+    /// The memory that `GET` options add to [`SortResult::lookups`] and [`SortResult::values`], in bytes,
+    /// excluding the values that are looked up.
     pub fn get_bytes(&self) -> usize {
         let (count, element_bytes) = (self.elements.len(), self.elements.iter().map(Vec::len).sum());
         let bytes = self.get.iter().map(|get| match get {
@@ -223,7 +223,8 @@ impl SortResult {
         self.elements.iter().flat_map(|element| patterns(element)).collect()
     }
 
-    /// The values to return or store. `looked_up` are the values of [`SortResult::lookups`], in the same order.
+    /// The values to return or store. `looked_up` are the values of [`SortResult::lookups`], in the same
+    /// order.
     pub fn values(self, looked_up: Vec<Option<Vec<u8>>>) -> Vec<Option<Vec<u8>>> {
         if self.get.is_empty() {
             return self.elements.into_iter().map(Some).collect();

@@ -89,8 +89,8 @@ impl KeyWriteSet {
         let (mut patch, mut watermarks) = (Patch::default(), BTreeMap::new());
         let stream_watermarks = self.stream_watermarks();
         for (id, element) in self.elements.changed() {
-            // Only the writer that pushed an element may remove it with a trim watermark instead of a
-            // tombstone.
+            // A trim watermark removes all elements up to a position, without a tombstone for each. Only the
+            // actor that pushed an element may remove it that way.
             let is_own = id.kind == ElementKind::List && id.halves().1 == self.env.actor;
             if let Some(element) = element {
                 patch.put(id, element.name(), element.value());
@@ -184,7 +184,7 @@ impl KeyWriteSet {
         if is_wrong_type { Err(CollectionError::WRONG_TYPE) } else { Ok(()) }
     }
 
-    /// The key's HyperLogLog, or `None` if the key does not exist.
+    /// The key's HyperLogLog sketch, or `None` if the key does not exist.
     ///
     /// # Errors
     /// The key holds something other than a valid HyperLogLog.
@@ -207,8 +207,8 @@ impl KeyWriteSet {
         Ok(merged)
     }
 
-    /// Updates the key's HyperLogLog with `add`, which returns whether it changed a sketch. Returns whether
-    /// the HyperLogLog was changed or created.
+    /// Updates the key's HyperLogLog with `add`, which returns whether it changed the sketch passed to it.
+    /// Returns whether the HyperLogLog was changed or created.
     pub fn add_to_sketch(&mut self, add: impl Fn(&mut HyperLogLog) -> bool) -> Result<bool, CollectionError> {
         let existing = self.sketch()?;
         let exists = existing.is_some();
@@ -336,7 +336,7 @@ impl KeyWriteSet {
         self.elements.all().nth(kind, index).cloned()
     }
 
-    /// Removes all elements.
+    /// Removes all elements of `kind`.
     pub fn clear(&mut self, kind: ElementKind) {
         let ids: Vec<ElementId> = self.iter(kind, 0).map(|element| element.id).collect();
         ids.into_iter().for_each(|id| self.elements.put(id, None, true));

@@ -14,11 +14,11 @@ fuzz_target!(|input: &[u8]| {
     let (mut key, key_ref) = (Key::default(), KeyRef::new(0, KEY));
     let assert_token_round_trips = |context: CausalContext| {
         assert_eq!(
-            CausalContext::of_token(context.token(CLUSTER, key_ref).as_bytes(), CLUSTER, key_ref),
+            CausalContext::from_token(context.token(CLUSTER, key_ref).as_bytes(), CLUSTER, key_ref),
             Ok(context)
         );
     };
-    if let Ok(context) = CausalContext::of_token(input, CLUSTER, key_ref) {
+    if let Ok(context) = CausalContext::from_token(input, CLUSTER, key_ref) {
         assert_eq!(context.token(CLUSTER, key_ref).as_bytes(), input);
     }
     for (command, context) in parts(input).filter_map(<[u8]>::split_first) {

@@ -38,7 +38,7 @@ impl Key {
             apply(rmw, &self.0, NOW, ACTOR).ok()?
         };
         if let Some(row) = effect.row {
-            self.0.add(&row.row(KeyRef::new(0, KEY), Version { hlc: Hlc(event), node: 1 }));
+            self.0.add(&row.to_row(KeyRef::new(0, KEY), Version { hlc: Hlc(event), node: 1 }));
         }
         Some(effect.reply)
     }

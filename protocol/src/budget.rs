@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// never fail because large ones have exhausted the budget, and never touch its shared counter.
 pub const UNCOUNTED_BYTES: usize = 64 << 10;
 
-/// A number of bytes that [reservations](Reservation) on any thread share.
+/// A memory limit that is shared by [reservations](Reservation) on all threads.
 #[derive(Debug)]
 pub struct MemoryBudget {
     bytes_max: usize,

@@ -32,10 +32,10 @@ pub enum ProtocolError {
     /// A quote of an inline command is not closed, or text follows the closing quote.
     #[error("ERR Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
-    /// More arguments than a client may send before it has authenticated.
+    /// The request has more arguments than an unauthenticated client may send.
     #[error("ERR Protocol error: unauthenticated multibulk length")]
     UnauthenticatedMultibulkLength,
-    /// A longer argument than a client may send before it has authenticated.
+    /// An argument is longer than an unauthenticated client may send.
     #[error("ERR Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
     /// The whole request exceeds [`crate::Limits::request_bytes_max`]. Redis closes such a connection without
@@ -47,7 +47,7 @@ pub enum ProtocolError {
     Http,
 }
 
-/// `byte` as a character that keeps an error reply one line.
+/// `byte` as a character. A line break becomes a space, so that the error reply stays on one line.
 fn printable(byte: u8) -> char {
     if matches!(byte, b'\r' | b'\n') { ' ' } else { char::from(byte) }
 }

@@ -12,8 +12,8 @@ pub enum Resp {
 
 /// Appends replies to an output buffer.
 ///
-/// Types that RESP2 lacks are written as Redis writes them: maps as arrays of twice the length, sets and pushes as
-/// arrays, doubles, big numbers and verbatim strings as bulk strings, booleans as 0 and 1.
+/// Types that RESP2 lacks are written as Redis writes them: maps as arrays of twice the length, sets and
+/// pushes as arrays, doubles, big numbers and verbatim strings as bulk strings, booleans as 0 and 1.
 ///
 /// ```
 /// use gyre_protocol::{Resp, Writer};
@@ -37,13 +37,13 @@ impl<'o> Writer<'o> {
         Self { out, resp }
     }
 
-    /// The protocol version that it writes.
+    /// The protocol version of the output.
     #[inline]
     pub fn resp(&self) -> Resp {
         self.resp
     }
 
-    /// Bytes in the output buffer.
+    /// The length of the output buffer, in bytes.
     #[inline]
     pub fn written(&self) -> usize {
         self.out.len()
@@ -56,7 +56,7 @@ impl<'o> Writer<'o> {
         self.out.truncate(length);
     }
 
-    /// Bytes that are already RESP-encoded.
+    /// Appends bytes that are already RESP-encoded.
     #[inline]
     pub fn raw(&mut self, resp: &[u8]) {
         self.out.extend_from_slice(resp);
@@ -211,7 +211,7 @@ impl<'o> Writer<'o> {
         self.header(kind, items);
     }
 
-    /// `kind`, a count, and the line end.
+    /// Appends the type byte `kind`, a count, and CRLF.
     #[inline]
     fn header(&mut self, kind: u8, count: usize) {
         match u8::try_from(count) {

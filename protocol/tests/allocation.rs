@@ -1,4 +1,4 @@
-//! The hot path does not allocate, and hostile headers do not either.
+//! Tests that the hot path does not allocate, and that malicious length headers cause no allocation.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -12,7 +12,8 @@ thread_local! {
     static BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-// SAFETY: every call goes to the system's allocator unchanged; counting touches a thread-local without a destructor.
+// SAFETY: every call goes to the system's allocator unchanged; counting touches a thread-local without a
+// destructor.
 #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {

@@ -1,7 +1,7 @@
 //! Differential tests with redis-protocol 6 as the oracle: both implementations must decode and encode valid
 //! input identically.
 //!
-//! Excluded because the oracle is wrong (each case has a test that it still is, to keep this list accurate):
+//! Excluded because of defects in the oracle (a test confirms each defect, to keep this list accurate):
 //! - For integers just below 10^15 and higher powers of ten, it reserves one byte too many. That leaves an
 //!   extra NUL in the stream unless the caller truncates it, as these tests do.
 //! - It rejects inline commands.

@@ -33,6 +33,7 @@ pub enum FileItem {
     Library(Vec<u8>),
 }
 
+/// A key in an RDB file, with its value and expiry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DumpEntry {
     pub db: u64,
@@ -85,7 +86,7 @@ impl<R: Read> RdbReader<R> {
             match source.byte()? {
                 END => return self.finish().map(|()| None),
                 DATABASE => self.db = source.length()?,
-                // A time before 1970 is clamped to zero, which is expired all the same.
+                // A time before 1970 is clamped to zero, which is also in the past.
                 EXPIRY_MS => expiry_ms = Some(i64::from_le_bytes(source.array()?).try_into().unwrap_or(0)),
                 EXPIRY_SECONDS => {
                     let seconds = u64::try_from(i32::from_le_bytes(source.array()?)).unwrap_or(0);

@@ -33,7 +33,8 @@ pub(crate) fn decompress(input: &[u8], length: u64) -> Result<Vec<u8>, Error> {
     if out.len() as u64 == length { Ok(out) } else { Err(CORRUPT) }
 }
 
-/// Copies `count` bytes from `distance` bytes before the end of `out`. The source may overlap the appended bytes.
+/// Copies `count` bytes from `distance` bytes before the end of `out`. The source may overlap the appended
+/// bytes.
 fn copy_back_reference(out: &mut Vec<u8>, distance: usize, mut count: usize) -> Result<(), Error> {
     let start = out.len().checked_sub(distance).ok_or(CORRUPT)?;
     while count > 0 {

@@ -11,7 +11,7 @@ pub(crate) static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CR
 
 /// Maximum preallocation for a string before its bytes have been read.
 const PREALLOCATION_BYTES_MAX: u64 = 64 << 10;
-/// Accounted overhead of a collection element, in addition to its bytes.
+/// The memory charged for each element of a collection, in addition to its bytes.
 const ELEMENT_BYTES: u64 = 32;
 
 /// A length, or the code of a special string encoding.

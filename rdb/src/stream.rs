@@ -1,4 +1,5 @@
-//! The RDB encoding of streams. Entries are stored in listpacks of about a hundred each:
+//! The RDB encoding of streams. Entries are stored in listpacks (Redis's *stream nodes*) of about a hundred
+//! each:
 //!
 //! | elements | meaning |
 //! |---|---|
@@ -221,8 +222,8 @@ fn read_group<R: Read>(source: &mut Source<R>, version: Version) -> Result<Consu
         }
     }
     if version >= Version::Five {
-        // In Redis 8.8 these released entries have no owner. Gyre requires one, so the first consumer gets
-        // them. They count as idle for long enough that others can claim them.
+        // Pending entries that a consumer has released have no owner in Redis 8.8. Gyre requires one, so the
+        // first consumer gets them. They count as idle for long enough that others can claim them.
         for _ in 0..source.length()? {
             let id = u128::from_be_bytes(source.array()?);
             let found = pending.binary_search_by_key(&id, |pending| pending.id).ok();
@@ -270,7 +271,7 @@ pub(crate) fn write(out: &mut Vec<u8>, stream: &StreamValue) {
     stream.groups.iter().for_each(|group| write_group(out, group));
 }
 
-/// Splits `entries` into the groups that each form one listpack.
+/// Splits `entries` into stream nodes, each of which is stored as one listpack.
 fn nodes(entries: &[StreamEntry]) -> Vec<&[StreamEntry]> {
     let (mut nodes, mut rest) = (Vec::new(), entries);
     while !rest.is_empty() {

@@ -33,18 +33,21 @@ pub(crate) const EDITS: &[Edit] = &[
         "setsvalue2s(L, L->top, luaS_new(L, name)); incr_top(L);
          luaX_setinput(L, &lexstate, z, rawtsvalue(L->top - 1));"),
     edit("lparser.c", "return funcstate.f;", "L->top--; $0"),
-    // An index of -10000 or less names the registry or an upvalue, and mlua reads arguments and results by negative
-    // index. So C functions take and return at most GYRE_VALUES_MAX values, and mlua has extra slots above that.
+    // A stack index of -10000 or less refers to the registry or an upvalue, and mlua reads arguments and
+    // results by negative index. So C functions take and return at most GYRE_VALUES_MAX values, and mlua has
+    // extra slots above that.
     edit("luaconf.h", "#define LUAI_MAXCSTACK\t8000", "#define LUAI_MAXCSTACK (GYRE_VALUES_MAX + 500)"),
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);",
         r#"if (L->top - L->base > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many arguments)");
            $0
            if (n > GYRE_VALUES_MAX) luaG_runerror(L, "stack overflow (too many results)");"#),
-    // pcall and xpcall push their status beyond the end of their frame when the function has returned many values.
+    // pcall and xpcall push their status beyond the end of their frame when the function has returned many
+    // values.
     edit("lbaselib.c", "lua_pushboolean(L, (status == 0));", r#"luaL_checkstack(L, 1, "too many results"); $0"#).times(2),
     // Bytecode is not verified, so it is never loaded.
     edit("ldo.c", "((c == LUA_SIGNATURE[0]) ? luaU_undump : luaY_parser)", "luaY_parser"),
-    // lua_resume creates these strings outside of a protected call, where a failed allocation ends the process.
+    // lua_resume creates these strings outside of a protected call, where a failed allocation ends the
+    // process.
     edit("lstate.c", "luaS_fix(luaS_newliteral(L, MEMERRMSG));",
         r#"$0 luaS_fix(luaS_newliteral(L, "error in error handling"));
            luaS_fix(luaS_newliteral(L, "C stack overflow"));
@@ -66,6 +69,7 @@ pub(crate) const EDITS: &[Edit] = &[
         "if (n == 2 && gyre_is_raise_marker(L->top - 1)) { L->top--; luaG_errormsg(L); }
          gyre_charge(n > 0 ? n : 0);\n$0"),
     // mlua copies the names of the functions on the stack into its errors, which are outside of the Lua heap.
+    // So the length of those names is limited.
     edit("ldebug.c", "ar->namewhat = (ci) ? getfuncname(L, ci, &ar->name) : NULL;",
         r#"$0 if (ar->namewhat && strnlen(ar->name, GYRE_NAME_BYTES_MAX + 1) > GYRE_NAME_BYTES_MAX) ar->name = "?";"#),
 
@@ -77,7 +81,8 @@ pub(crate) const EDITS: &[Edit] = &[
          $0
          if (block == NULL && nsize > osize && gyre_grow_heap(nsize - osize))
            block = (*g->frealloc)(g->ud, old, osize, nsize);"),
-    // A step does a fixed amount of work, so large strings become garbage much faster than they are collected.
+    // A garbage collector step does a fixed amount of work, so large strings become garbage much faster than
+    // they are collected.
     edit("lgc.c", "g->gcdept += g->totalbytes - g->GCthreshold;",
         "$0 if (g->totalbytes > g->GCthreshold + GYRE_LARGE_DEBT_BYTES) lim += 2 * (g->totalbytes - g->GCthreshold);"),
 
@@ -91,7 +96,7 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("lvm.c", "size_t lr = rs->tsv.len;", "$0 return gyre_compare(l, ll, r, lr);"),
     edit("lvm.c", "if (b != 0) L->top = ra+b-1;", "$0 else gyre_charge(L->top - ra);"),
     edit("lvm.c", "Protect(luaD_checkstack(L, n));", "gyre_charge(n); $0"),
-    // Finalizers, which run without `allowhook`, free memory of the host and must run even in a stopped script.
+    // Finalizers, which run without `allowhook`, free Rust memory and must run even in a stopped script.
     edit("ldo.c", "n = (*curr_func(L)->c.f)(L);", "if (L->allowhook) gyre_check(L, 20 + (L->top - L->base)); $0"),
     edit("lfunc.c", "pp = &p->next;", "gyre_charge(1); $0"),
     edit("ldebug.c", "for (pc = 0; pc < lastpc; pc++) {", "$0 gyre_charge(2);"),
@@ -110,7 +115,8 @@ pub(crate) const EDITS: &[Edit] = &[
     edit("ltable.c", "i < sizenode(t); i++) {", "$0 gyre_charge(1);"),
     edit("ltable.c", "while (!ttisnil(luaH_getnum(t, i))) i++;", "while (!ttisnil(luaH_getnum(t, i))) { gyre_charge(2); i++; }"),
     edit("ltable.c", "Node *nold = t->node;", "$0 gyre_charge(oldasize / 2);"),
-    // Rehashing colliding keys takes quadratic time, so a stopped script abandons it and loses the table's entries.
+    // Rehashing colliding keys takes quadratic time, so a stopped script abandons it and loses the table's
+    // entries.
     edit("ltable.c", "Node *old = nold+i;",
         "$0 gyre_charge(10);
          if (oldhsize > GYRE_HOST_TABLE_BITS_MAX && gyre_must_stop()) {

@@ -1,5 +1,5 @@
-//! Compiles Lua 5.1.5: copies the sources of the `lua-src` crate to `OUT_DIR`, applies [`edits::EDITS`], and adds
-//! `native/`. See docs/decisions/lua-sandbox.md.
+//! Compiles Lua 5.1.5: copies the sources of the `lua-src` crate to `OUT_DIR`, applies [`edits::EDITS`], and
+//! adds `native/`. See docs/decisions/lua-sandbox.md.
 
 mod edits;
 
@@ -29,8 +29,9 @@ fn main() -> Result<()> {
     compile(&patched, &files)
 }
 
-/// The directory of Lua's sources. `lua-src` has no API for it, and it differs between a registry and `cargo vendor`. So
-/// a child process lets `lua-src` compile them with `-MMD`, which makes the compiler write each source's path to a file.
+/// The directory of Lua's sources. `lua-src` has no API for it, and it differs between a registry and `cargo
+/// vendor`. So a child process lets `lua-src` compile them with `-MMD`, which makes the compiler write each
+/// source's path to a file.
 fn find_sources(probe: &Path) -> Result<PathBuf> {
     if probe.exists() {
         fs::remove_dir_all(probe)?;
@@ -42,7 +43,7 @@ fn find_sources(probe: &Path) -> Result<PathBuf> {
     for entry in fs::read_dir(probe.join("lib"))? {
         let path = entry?.path();
         if path.to_string_lossy().ends_with("lapi.d") {
-            // A rule for make, in which a backslash escapes a space.
+            // The file contains a Makefile rule, in which a backslash escapes a space.
             let rule = fs::read_to_string(path)?.replace("\\ ", "\0");
             if let Some(directory) = rule.split_whitespace().find_map(|token| token.strip_suffix("/lapi.c")) {
                 return Ok(directory.replace('\0', " ").into());
@@ -90,7 +91,8 @@ fn compile(patched: &Path, files: &[PathBuf]) -> Result<()> {
             build.compiler("clang").flag("-fsanitize-coverage=inline-8bit-counters,pc-table");
         }
     }
-    // mlua comes after this crate on the linker's command line, so without this the linker would drop the objects that it needs.
+    // mlua comes after this crate on the linker's command line, so without this the linker would drop the
+    // objects that it needs.
     build.link_lib_modifier("+whole-archive").try_compile("gyre_lua")?;
     Ok(())
 }

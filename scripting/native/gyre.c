@@ -16,7 +16,7 @@
 
 /* Strings up to this length hash as in Redis, so that `pairs` visits such keys in the same order. */
 #define BYTEWISE_HASH_BYTES_MAX 64
-/* The arguments and results of `unpack` together, as in Redis. */
+/* Maximum total number of arguments and results of `unpack`, as in Redis. */
 #define UNPACK_VALUES_MAX 8000
 
 __thread gyre_Counters gyre_counters;
@@ -40,7 +40,7 @@ void gyre_tick(lua_State *L) {
     gyre_stop(L);
 }
 
-/* A memory error allocates nothing and calls no error handler. The host replaces its message. */
+/* Stops the script with a memory error, which allocates nothing and calls no error handler. Rust sets the message. */
 void gyre_stop(lua_State *L) {
   luaD_throw(L, LUA_ERRMEM);
 }

@@ -12,7 +12,7 @@
 
 /* Maximum number of arguments or results of one C function. */
 #define GYRE_VALUES_MAX 8500
-/* A longer function name is "?" in error messages, and a longer __mode is ignored. */
+/* A function name longer than this appears as "?" in error messages. A longer __mode string is ignored. */
 #define GYRE_NAME_BYTES_MAX 256
 /* Above this allocation debt, the garbage collector pays off all of it in one step. */
 #define GYRE_LARGE_DEBT_BYTES 65536

@@ -20,11 +20,12 @@ use crate::shebang::{self, ScriptFlags};
 use crate::source::{ScriptSource, TEXT_BYTES_MAX};
 use crate::to_lua::VALUE_BYTES;
 
-/// The largest heap of an idle interpreter. Above it, garbage is collected when a script has ended.
+/// Maximum heap size of an idle interpreter. If a script leaves a larger heap, its garbage is collected.
 const IDLE_BYTES_MAX: usize = 4 << 20;
-/// An interpreter whose heap is larger after that collection is discarded, together with its compiled scripts.
+/// An interpreter whose heap exceeds this after that collection is discarded, together with its compiled
+/// scripts.
 const RETAINED_BYTES_MAX: usize = 3 << 20;
-/// The heap that is reserved for a script before it starts, in addition to what the interpreter holds.
+/// The memory that is reserved for a script before it starts, in addition to the current heap size.
 const INITIAL_BYTES: usize = 128 << 10;
 /// Maximum total size of the names and descriptions of a library's functions, which the server stores.
 const FUNCTIONS_BYTES_MAX: usize = 4 << 20;
@@ -142,7 +143,7 @@ struct Sandbox<'a> {
     run_function: LuaFunction,
     /// Drops the references to the last script's values.
     reset: LuaFunction,
-    /// The environment of libraries.
+    /// The environment (table of globals) in which function libraries run.
     library_globals: Table,
 }
 
@@ -303,7 +304,8 @@ impl<'a> Sandbox<'a> {
             || self.collect().is_ok() && self.lua.used_memory() <= RETAINED_BYTES_MAX
     }
 
-    /// Collects garbage until the heap stops shrinking: each cycle only halves Lua's string table and scratch buffer.
+    /// Collects garbage until the heap stops shrinking: each cycle only halves Lua's string table and scratch
+    /// buffer.
     fn collect(&self) -> mlua::Result<()> {
         self.reset.call::<()>(())?;
         loop {
@@ -324,7 +326,7 @@ pub(crate) fn compile(lua: &Lua, name: &'static str, code: &[u8]) -> Result<LuaF
     if code.first() == Some(&0x1b) {
         return Err("attempt to load a binary chunk".to_string());
     }
-    // The lexer does not count whitespace and comments.
+    // The patched lexer charges no work for whitespace and comments, so charge for them here.
     Work::new().charge(code.len());
     lua.load(code)
         .set_name(name)

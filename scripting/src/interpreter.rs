@@ -45,7 +45,8 @@ pub enum ScriptCode {
     Script(ScriptSource),
     /// A script that is only compiled: the result is `OK`.
     Check(ScriptSource),
-    /// A library, which is loaded to list [its functions](ScriptOutput::functions).
+    /// A function library (`FUNCTION LOAD`), which is loaded to list [its
+    /// functions](ScriptOutput::functions).
     Library(ScriptSource),
     /// A function of a library. The library's code runs again before each call, so no variable keeps its
     /// value between calls.
@@ -89,8 +90,8 @@ pub struct ScriptOutput {
     /// The interpreter, ready for the next call. `None` if it must not be reused, for example after running
     /// out of memory.
     pub interpreter: Option<Interpreter>,
-    /// The script's return value, or the error that ended it. An error of either kind begins with its code
-    /// (`ERR …`).
+    /// The script's return value, or the error that ended it. Both an `Err` and a returned error reply begin
+    /// with their code (`ERR …`).
     pub result: Result<Reply, String>,
     /// The functions that a [library](ScriptCode::Library) has registered, sorted by name.
     pub functions: Vec<FunctionInfo>,

@@ -10,8 +10,8 @@ use gyre_protocol::{MemoryBudget, Reservation};
 use crate::meter::{Meter, SLICE_BYTES, Work};
 use crate::native::NativeError;
 
-/// The size limit of a script's Lua heap, in bytes. The same limit applies separately to the sum of its buffers: output
-/// of library functions, arguments and replies of commands, log lines and the result.
+/// The size limit of a script's Lua heap, in bytes. The same limit applies separately to the sum of its
+/// buffers: output of library functions, arguments and replies of commands, log lines and the result.
 pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 
 /// Memory that does not count against the budget, so that small scripts can run while the budget is
@@ -19,7 +19,8 @@ pub const MEMORY_BYTES_MAX: usize = 256 << 20;
 const FREE_BYTES: usize = 512 << 10;
 /// The heap limit and the reservation change in multiples of this.
 const STEP_BYTES: usize = 64 << 10;
-/// A [`Buffer`] doubles up to this size. Above it, it grows by a quarter, so that little of the limit is left unused.
+/// A [`Buffer`] doubles up to this size. Above it, it grows by a quarter, so that little of the limit is left
+/// unused.
 const DOUBLING_BYTES_MAX: usize = 1 << 20;
 
 /// The limit that a script has reached.
@@ -64,7 +65,7 @@ impl MemoryAccount {
         self.heap_bytes
     }
 
-    /// Sets the heap's share to at least `total_bytes`.
+    /// Sets the reservation for the heap to at least `total_bytes`.
     pub(crate) fn grow_heap(&mut self, total_bytes: usize) -> Result<(), MemoryLimit> {
         if total_bytes > MEMORY_BYTES_MAX {
             return Err(MemoryLimit::Heap);
@@ -72,7 +73,7 @@ impl MemoryAccount {
         self.resize(total_bytes.next_multiple_of(STEP_BYTES), self.buffer_bytes)
     }
 
-    /// Lowers the heap's share to about `total_bytes`, if it is larger.
+    /// Lowers the reservation for the heap to about `total_bytes`, if it is larger.
     pub(crate) fn shrink_heap(&mut self, total_bytes: usize) {
         self.shrink(self.heap_bytes.min(total_bytes.next_multiple_of(STEP_BYTES)), self.buffer_bytes);
     }
@@ -93,7 +94,8 @@ impl MemoryAccount {
     }
 
     fn resize(&mut self, heap_bytes: usize, buffer_bytes: usize) -> Result<(), MemoryLimit> {
-        // The first step of buffers is part of the free amount, so that small buffers never touch the shared counter.
+        // Round the buffers down to whole steps, so that small buffers never touch the budget's shared
+        // counter.
         let needed = (heap_bytes + buffer_bytes / STEP_BYTES * STEP_BYTES).saturating_sub(FREE_BYTES);
         let reserved = self.reservation.bytes();
         if needed > reserved {

@@ -1,8 +1,9 @@
 //! Measures the time and memory of the running script, and pauses or stops it.
 //!
-//! The patched Lua (`native/gyre.h`) and the libraries in Rust count down the same thread-local [`Counters`]. When one
-//! expires, the interpreter's stack is suspended. That does not touch the Lua state, so it is safe even in the middle of
-//! a garbage collection. Stopping raises an error, so it takes effect at the next instruction or checked loop.
+//! The patched Lua (`native/gyre.h`) and the libraries in Rust count down the same thread-local [`Counters`].
+//! When one expires, the interpreter's stack is suspended. That does not touch the Lua state, so it is safe
+//! even in the middle of a garbage collection. Stopping raises an error, so it takes effect only at the next
+//! instruction, or at the next check in a library's loop.
 //!
 //! This is the only module of the crate with unsafe code.
 
@@ -45,7 +46,7 @@ unsafe extern "C" {
     safe fn gyre_pause();
 }
 
-/// The limits of one interpreter, and its channel to the caller.
+/// Enforces the time and memory limits of one interpreter, and suspends it to return control to the caller.
 pub(crate) struct Meter<'a> {
     lua: &'a Lua,
     yielder: &'a Yielder<FiberInput, FiberOutput>,
@@ -97,8 +98,8 @@ impl Meter<'_> {
     /// The caller is not on an interpreter's stack.
     pub(crate) fn current<T>(action: impl FnOnce(&Meter<'_>) -> T) -> T {
         let meter = gyre_thread_counters().meter.get().cast::<Meter<'_>>();
-        // SAFETY: the pointer is cleared whenever control leaves the meter's stack, and when the meter is dropped. So it
-        // is either null or points into a frame of `install` below this one.
+        // SAFETY: the pointer is cleared whenever control leaves the meter's stack, and when the meter is
+        // dropped. So it is either null or points into a frame of `install` below this one.
         #[expect(unsafe_code, reason = "C code and buffers cannot borrow the meter")]
         let meter = unsafe { meter.as_ref() };
         action(meter.expect("only code on an interpreter's stack is metered"))
@@ -121,7 +122,8 @@ impl Meter<'_> {
         self.stop_reason.take()
     }
 
-    /// `os.clock` in milliseconds. It depends only on the number of instructions, so a retry sees the same values.
+    /// `os.clock` in milliseconds. It depends only on the number of instructions, so a retry sees the same
+    /// values.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms.get()
     }
@@ -218,13 +220,14 @@ impl Meter<'_> {
         self.account.borrow_mut().shrink_buffers(bytes);
     }
 
-    /// Runs `action` with each allocation checked against the limits. Compilation and script code must run in here.
+    /// Runs `action` with each allocation checked against the limits. Compilation and script code must run in
+    /// here.
     pub(crate) fn protected<T>(&self, action: impl FnOnce() -> T) -> T {
         self.with_protection(true, action)
     }
 
-    /// Reserves `bytes` of heap and runs `action`, which allocates about that much, without a check of each allocation.
-    /// This is faster, because mlua then makes no protected call for each value.
+    /// Reserves `bytes` of heap and runs `action`, which allocates about that much, without a check of each
+    /// allocation. This is faster, because mlua then makes no protected call for each value.
     pub(crate) fn with_reserved_heap<T>(
         &self,
         bytes: usize,
@@ -255,7 +258,7 @@ impl Meter<'_> {
         }
     }
 
-    /// Zero means no limit.
+    /// Sets Lua's heap limit. Zero means no limit.
     fn set_limit(&self, bytes: usize) {
         self.lua.set_memory_limit(bytes).expect("the state uses mlua's allocator");
     }

@@ -162,8 +162,8 @@ fn pack_integer(out: &mut Vec<u8>, number: i64) {
     out.extend(number.to_be_bytes().iter().skip(8 - count));
 }
 
-/// Unpacks up to `limit` values starting at byte `offset`, and returns the offset of the next value before
-/// them. Without a limit, unpacks all values.
+/// Unpacks up to `limit` values starting at byte `offset`, and returns them preceded by the offset of the
+/// next value. Without a limit, returns all values and no offset.
 fn unpack(args: &Arguments<'_>, limit: Option<i64>, offset: i64) -> Result<MultiValue, NativeError> {
     let text = args.text(1)?;
     let text = text.as_bytes();

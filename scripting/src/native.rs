@@ -1,7 +1,8 @@
 //! Argument handling and error raising for Rust functions that scripts call.
 //!
-//! `mlua` would raise an error as userdata that owns memory outside of the Lua heap. So a function returns the value
-//! that Redis would raise, followed by a marker, and the patched Lua raises that value (see [`to_lua_results`]).
+//! `mlua` would raise an error as userdata that owns memory outside of the Lua heap. So a function returns
+//! the value that Redis would raise, followed by a marker, and the patched Lua raises that value (see
+//! [`to_lua_results`]).
 
 use std::fmt::{self, Display, Formatter};
 use std::ptr;
@@ -13,7 +14,7 @@ use crate::meter::{Meter, Work};
 use crate::number;
 use crate::to_lua::error_table;
 
-/// The longest error message or status reply, in bytes. Longer error messages are truncated.
+/// Maximum length of an error message or status reply, in bytes. Longer error messages are truncated.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The value that `gyre_is_raise_marker` in `native/gyre.h` checks for. Scripts cannot create light userdata.
 const RAISE_MARKER: LightUserData = LightUserData(ptr::without_provenance_mut(1));

@@ -14,7 +14,7 @@ const CAPTURES_MAX: usize = 32;
 /// Maximum nesting depth of repetitions and captures, as in later versions of Lua (`MAXCCALLS`).
 const DEPTH_MAX: usize = 200;
 
-/// A plain search looks for this many bytes of the needle, and then compares the rest.
+/// A search without a pattern looks for this many leading bytes of the needle, and then compares the rest.
 const NEEDLE_HEAD_BYTES: usize = 1024;
 
 /// `string.find`.
@@ -317,7 +317,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    /// `%bxy`, whose `x` is at `p`.
+    /// Matches `%bxy` (text between balanced delimiters), whose `x` is at `p`.
     fn balanced(&self, s: usize, p: usize) -> MatchResult {
         let (Some(open), Some(close)) = (self.at(p), self.at(p + 1)) else {
             return Err(NativeError::new("unbalanced pattern"));
@@ -341,7 +341,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// `%1` to `%9`, whose digit is at `p`.
+    /// Matches a back-reference (`%1` to `%9`), whose digit is at `p`.
     fn back_reference(&self, s: usize, p: usize) -> MatchResult {
         let index = self.at(p).and_then(|digit| usize::from(digit).checked_sub(usize::from(b'1')));
         let (start, end) = match index.and_then(|index| self.captures.get(index)) {

@@ -4,7 +4,7 @@
 
 use crate::native::lossy;
 
-/// The longest first line, in bytes. It is parsed outside of a script's time and memory limits.
+/// Maximum length of the shebang line, in bytes. It is parsed outside of a script's time and memory limits.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// The flags that a script or function declares.

@@ -7,7 +7,7 @@ use crate::meter::Work;
 use crate::native::{Arguments, NativeError, register};
 use crate::number;
 
-/// The longest integer, in bytes (`MAXINTSIZE`).
+/// Maximum size of an integer, in bytes (`MAXINTSIZE`).
 const INTEGER_BYTES_MAX: usize = 32;
 /// Maximum number of results of one `unpack`: the capacity of Lua's stack, less a margin.
 const RESULTS_MAX: usize = 7000;
@@ -42,7 +42,7 @@ impl<'a> Format<'a> {
         Self { rest: work.until_nul(text), is_big_endian: false, align: 1, work }
     }
 
-    /// The next item, which would begin at `position`.
+    /// The next item, which would begin at `offset` in the packed data.
     fn next(&mut self, position: usize) -> Result<Option<Item>, NativeError> {
         self.work.charge_checked(10)?;
         let Some((letter, rest)) = self.rest.split_first() else { return Ok(None) };
@@ -194,7 +194,7 @@ fn unpack(args: &Arguments<'_>) -> Result<MultiValue, NativeError> {
             }
             b'c' => {
                 if bytes == 0 {
-                    // The result before it is the length.
+                    // With `c0`, the previous result is the length.
                     let length = match results.pop() {
                         Some(Value::Number(length)) => length,
                         Some(value) => args.lua.coerce_number(value)?.unwrap_or(-1.0),

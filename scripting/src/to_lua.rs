@@ -36,7 +36,7 @@ impl FieldNames {
         })
     }
 
-    /// A status reply.
+    /// The Lua table for a status reply: `{ok = text}`.
     pub(crate) fn status(&self, lua: &Lua, text: &LuaString) -> mlua::Result<Value> {
         single_field_table(lua, &self.ok, text)
     }

@@ -28,7 +28,7 @@ pub fn log(node: &Node) {
     let (available, total) = (memory::available(), config.total_cache_bytes());
     tracing::info!(
         available_mb = available >> 20,
-        taken_mb = total >> 20,
+        total_mb = total >> 20,
         row_cache_mb = config.row_cache_size >> 20,
         block_cache_mb = config.block_cache_size >> 20,
         memtable_mb = config.memtable_size >> 20,

@@ -1,5 +1,5 @@
-//! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`, `hot`, `repair`,
-//! `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
+//! The command line: `gyre server`, `dev`, `status`, `ring`, `topology`, `decommission`, `remove`, `hints`,
+//! `hot`, `repair`, `top`, `import`, `export`, `backup`, `restore`, `manual`, `version`.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -40,7 +40,7 @@ pub struct Gauges {
     pub connections: u64,
     /// Connections accepted since startup.
     pub connections_accepted: u64,
-    /// Connections rejected by `maxclients` or protected mode.
+    /// Connections rejected by `maxclients`.
     pub connections_rejected: u64,
     /// Connections closed for exceeding the output buffer limit.
     pub connections_overflowed: u64,
@@ -55,7 +55,7 @@ pub struct Gauges {
     pub coordinators: Vec<Statistics>,
     /// Members of the ring, this node included.
     pub ring_members: u64,
-    /// The epoch of the ring's plan.
+    /// The current epoch of the ring.
     pub ring_epoch: u64,
     /// This node's streaming progress during a ring transition.
     pub ring_progress: TransitionProgress,
@@ -171,7 +171,7 @@ fn clients(out: &mut MetricFamilies, metrics: &Metrics, gauges: &Gauges) {
     let rejected = gauges.connections_rejected;
     out.counter(
         "gyre_client_connections_rejected_total",
-        "Client connections rejected by maxclients or protected mode.",
+        "Client connections rejected by maxclients.",
         rejected,
     );
     out.counter(
@@ -352,7 +352,7 @@ fn hints(out: &mut MetricFamilies, gauges: &Gauges) {
     let events = events.map(|(event, count)| ([("event", event)], count));
     out.counters(
         "gyre_hints_total",
-        "Hints by event: kept (stored), replayed, dropped (not stored because of max-hint-bytes or hint-window) and expired.",
+        "Hints by event: stored, replayed, dropped (not stored because of max-hint-bytes or hint-window) and expired.",
         events.iter().map(|(labels, count)| (&labels[..], *count)),
     );
     let help = "Keys stored as a fallback and removed after hinted handoff.";

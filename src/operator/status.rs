@@ -21,7 +21,7 @@ pub mod topology;
 /// Timeout for connecting and for each reply.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The node to connect to, and the credentials to use.
+/// A client for one node: its address, and the credentials to use.
 #[derive(Clone, Debug)]
 pub struct NodeClient {
     pub host: String,
@@ -112,7 +112,7 @@ impl NodeClient {
         connect().map_err(|error| self.error(&error))
     }
 
-    /// Targets for all nodes that this node considers up, with the same credentials and TLS options.
+    /// Clients for all nodes that this node considers up, with the same credentials and TLS options.
     pub fn live_nodes(&self) -> Result<Vec<NodeClient>, CliError> {
         let status = json(&self.query(&["GYRE", "STATUS"])?);
         let nodes = status.get("nodes").and_then(Json::as_array).cloned().unwrap_or_default();
@@ -120,7 +120,7 @@ impl NodeClient {
         Ok(nodes.iter().filter(is_up).filter_map(|node| self.for_node(node)).collect())
     }
 
-    /// The target for one node entry of a `GYRE STATUS` reply.
+    /// The client for one node entry of a `GYRE STATUS` reply.
     fn for_node(&self, node: &Json) -> Option<NodeClient> {
         let address = field(node, "address");
         let (host, port) = address.rsplit_once(':')?;
@@ -190,7 +190,7 @@ pub fn hints(target: &NodeClient, as_json: bool) -> Result<(), CliError> {
 fn print(reply: &Json, as_json: bool, text: fn(&Json) -> String) -> Result<(), CliError> {
     let text = if as_json { format!("{reply:#}\n") } else { text(reply) };
     match io::stdout().lock().write_all(text.as_bytes()) {
-        // `gyre ring | head`
+        // The reader has closed the pipe, as in `gyre ring | head`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         result => Ok(result?),
     }

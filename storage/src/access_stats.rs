@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::key::Slot;
 use crate::version::UnixMillis;
 
-/// Associativity: a key can occupy any of this many cells, which fill one CPU cache line.
+/// Associativity: a key can occupy any of the ways of its bucket, which together fill one CPU cache line.
 const WAYS: usize = 8;
 /// A key's read count halves after this long without a read.
 const HALF_LIFE_SECONDS: u32 = 600;
@@ -28,7 +28,8 @@ pub struct AccessReport {
     pub reads: u16,
 }
 
-/// See the [module](self). Allocates and records nothing until it is [turned on](AccessStats::enable).
+/// The table of access statistics. Allocates and records nothing until it is
+/// [turned on](AccessStats::enable).
 #[derive(Debug, Default)]
 pub struct AccessStats {
     buckets: OnceLock<Box<[Bucket]>>,
@@ -41,7 +42,7 @@ pub struct AccessStats {
 #[repr(align(64))]
 struct Bucket([AtomicU64; WAYS]);
 
-/// The content of a cell. An empty cell has `second` 0.
+/// The content of one way of a bucket. An empty way has `second` 0.
 #[derive(Clone, Copy, Debug, Default)]
 struct AccessEntry {
     second: u32,
@@ -51,8 +52,8 @@ struct AccessEntry {
 }
 
 impl AccessStats {
-    /// Records reads with the time `now` until the next call. The first call allocates a table of `bytes`, at
-    /// eight bytes per key.
+    /// Enables recording. Reads are recorded with the time `now` until the next call. The first call
+    /// allocates a table of `bytes`, at eight bytes per key.
     pub fn enable(&self, now: UnixMillis, bytes: usize) {
         let buckets = (bytes / size_of::<Bucket>()).max(1);
         self.buckets.get_or_init(|| std::iter::repeat_with(Bucket::default).take(buckets).collect());
@@ -100,7 +101,7 @@ impl AccessStats {
         )
     }
 
-    /// Returns the cell's content before and after the update.
+    /// Returns the key's entry before and after the update.
     fn update(&self, hash: u64, count: impl FnOnce(u16) -> u16) -> Option<(AccessEntry, AccessEntry)> {
         let (second, (cell, before)) = (self.second.load(Ordering::Relaxed), self.find(hash)?);
         let after = AccessEntry { second, reads: count(before.reads_at(second)), ..before };
@@ -108,7 +109,7 @@ impl AccessStats {
         Some((before, after))
     }
 
-    /// The key's cell, or the cell that it would replace.
+    /// The way that holds the key, or the way that it would evict.
     fn find(&self, hash: u64) -> Option<(&AtomicU64, AccessEntry)> {
         let buckets = self.buckets.get()?;
         let Bucket(cells) = buckets.get(usize::try_from((hash >> u16::BITS) % buckets.len() as u64).ok()?)?;

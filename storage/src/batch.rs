@@ -154,7 +154,8 @@ impl Batch {
         else {
             return;
         };
-        // Otherwise other entries depend on the row: an expiry index entry, a hint, or parts.
+        // Keep a row that other entries depend on: an expiry index entry, a hint, or the parts of a long
+        // string.
         let is_standalone = !last.is_patch && last.end == self.data.len() && self.long_strings.is_empty();
         let is_older = |key: RowKey<'_>| {
             (key.db, key.key, key.cell) == (row.key.db, row.key.key, row.cell) && key.version < row.version
@@ -380,7 +381,7 @@ impl Batch {
         }
     }
 
-    /// Reverts [`Batch::begin`] when none of the rows was written.
+    /// Reverts [`Batch::begin_in_cache`] when none of the rows was written.
     pub(crate) fn abandon(&self, cache: &RowCache) {
         self.staged.iter().for_each(|staged| cache.abandon(staged.hash));
     }

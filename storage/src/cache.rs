@@ -2,8 +2,8 @@
 //! read.
 //!
 //! Keys hash to *stripes* (one lock and one table each) and to *groups* within a stripe. A group counts the
-//! rows whose commit has begun and those that have finished; the others are *in flight*. Its *mark* is the
-//! highest finished version.
+//! rows whose commit has begun and those whose commit has finished. A row that has begun but not finished is
+//! *in flight*. The group's high-water mark (*mark*) is the highest version of a finished row.
 //!
 //! - **Write.** A commit registers its rows ([`RowCache::begin`]), writes them to the engine, then finishes
 //!   each ([`RowCache::finish`]): it raises the mark and, under the stripe lock, merges the row into the
@@ -12,23 +12,23 @@
 //! - **Miss.** A reader takes a [`MissTicket`], reads the engine, and fills the cache only if no row of the
 //!   group was in flight when it took the ticket and none has begun since. Its record then equals the
 //!   engine's.
-//! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. It counts as one row, but begins only
-//!   while no row of the group is in flight ([`RowCache::begin_exclusive`]), so every row it deletes has
-//!   finished. It ends by removing the entry ([`RowCache::remove`]). A reader that may have read the deleted
-//!   rows took its ticket before that end, so its fill is rejected. A row that finishes in between is merged
-//!   into the old entry and removed with it. A redelivered deleted row is not above the mark, so it creates
-//!   no entry.
+//! - **Delete.** [`crate::Store::delete_fallback_rows`] deletes rows from the engine. The group counts the
+//!   deletion as one row in flight, but it begins only while no row of the group is in flight
+//!   ([`RowCache::begin_exclusive`]), so every row it deletes has finished. It ends by removing the entry
+//!   ([`RowCache::remove`]). A reader that may have read the deleted rows took its ticket before the deletion
+//!   ended, so its fill is rejected. A row that finishes in between is merged into the old entry and removed
+//!   with it. If a deleted row is delivered again, it is not above the mark, so it creates no entry.
 //! - **Expiry sweep.** [`crate::Store::sweep`] replaces an expired row with a tombstone of the same version.
 //!   It follows the delete protocol, but sweeps the entry instead of removing it. Readers see an expired key
 //!   before and after. After a redelivery, the row may be swept in the entry but not in the engine, or the
 //!   reverse, until the next sweep; readers cannot observe this.
-//! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row adds its key
-//!   when it begins, before it is written, so a key that is not in the filter has no visible row, and a
+//! - **Absent keys.** A Bloom filter ([`key_filter`]) tracks which keys the engine may have. A row adds its
+//!   key when it begins, before it is written, so a key that is not in the filter has no visible row, and a
 //!   lookup returns [`Lookup::Absent`] at once. A key's first row, of any cell, is its whole record. It
 //!   creates an entry if no other row of the group was in flight when it began and none has begun since.
 //!
-//! So an entry always contains every finished row of its key, and no entry is created without an in-flight
-//! row that a reader may already have seen in the engine. Reads are therefore monotonic.
+//! So an entry always contains every finished row of its key, and a new entry never lacks an in-flight row
+//! that a reader may already have seen in the engine. Reads are therefore monotonic.
 //!
 //! Eviction uses the CLOCK algorithm per stripe, with a budget in bytes.
 
@@ -61,7 +61,7 @@ use crate::visibility::Visibility;
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// An entry may use at most 1/N of a stripe's budget.
 const ENTRY_SHARE_MAX: usize = 8;
-/// Collection elements have a separate budget, as large as the budget for everything else.
+/// Collection elements have a separate budget: this multiple of the budget for everything else.
 const ELEMENTS_SHARE: usize = 1;
 /// The Bloom filter gets 1/N of the cache's bytes.
 const KEY_FILTER_SHARE: usize = 32;
@@ -84,7 +84,7 @@ pub(crate) struct RowCache {
     is_loading: AtomicBool,
 }
 
-/// The cache state at the time a row began.
+/// The cache state at the time a row's commit began.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WriteTicket {
     /// Whether the row is the first of its key.
@@ -123,7 +123,7 @@ struct Stripe {
     misses: u64,
 }
 
-#[expect(clippy::indexing_slicing, reason = "GroupAt stays below the fixed numbers of stripes and groups")]
+#[expect(clippy::indexing_slicing, reason = "the indexes of a GroupLocation are always in range")]
 impl RowCache {
     /// Creates a cache of about `bytes_max` bytes for a store that has no version above `mark`.
     pub(crate) fn new(bytes_max: usize, mark: Version) -> RowCache {
@@ -176,10 +176,10 @@ impl RowCache {
         })
     }
 
-    /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. Sequential lookups each
-    /// stall on memory three times; here the stalls overlap. All locks are taken before the first lookup,
-    /// because a CPU does not read ahead across a lock acquisition. Contended stripes are skipped, so the
-    /// call never blocks.
+    /// Prefetches the entries of up to [`PREFETCH_KEYS_MAX`] key hashes into the CPU cache. Sequential
+    /// lookups each stall on memory three times; here the stalls overlap. All locks are taken before the
+    /// first lookup, because a CPU does not read ahead across a lock acquisition. Contended stripes are
+    /// skipped, so the call never blocks.
     pub(crate) fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         let mut stripes = [const { None }; PREFETCH_KEYS_MAX];
         for (stripe, hash) in stripes.iter_mut().zip(hashes.clone()) {
@@ -295,7 +295,8 @@ impl RowCache {
         group.raise_mark(row.version);
         group.finished.fetch_add(1, Ordering::SeqCst);
         self.with_element_accounting(&mut stripe, |stripe| stripe.remove(hash, row.key));
-        // The previous state is rarely worth tracking: groups with long strings have few keys to recount.
+        // The previous expiry is not worth tracking: where values are this long, a recount has few keys to
+        // scan.
         Some(ExpiryTransition {
             before: ticket.is_first.then_some(EffectiveExpiry::ABSENT),
             after: EffectiveExpiry::from_row(row, flush_version),
@@ -351,8 +352,8 @@ impl RowCache {
         started.compare_exchange(finished, finished + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Ends a sweep, which began as one row: applies `swept` to the entry unless the entry has a newer
-    /// register. Returns whether the swept row was the newest, as far as the cache knows.
+    /// Ends a sweep that was registered as a row in flight: applies `swept` to the entry unless the entry has
+    /// a newer register. Returns whether the swept row was the newest, as far as the cache knows.
     pub(crate) fn sweep(&self, hash: u64, swept: &Row<'_>) -> bool {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
@@ -361,7 +362,7 @@ impl RowCache {
         self.with_element_accounting(&mut stripe, |stripe| stripe.sweep(hash, swept))
     }
 
-    /// Ends a deletion of rows of `key`, which began as one row, and removes the key's entry.
+    /// Ends a deletion of rows of `key` that was registered as a row in flight, and removes the key's entry.
     pub(crate) fn remove(&self, hash: u64, key: KeyRef<'_>) {
         let location = GroupLocation::of(hash);
         let mut stripe = self.stripes[location.stripe].lock();
@@ -393,7 +394,7 @@ impl RowCache {
         result
     }
 
-    /// Hits, keys known to be absent, misses, entries and bytes.
+    /// The numbers of hits, lookups of keys known to be absent, misses, entries and bytes.
     pub(crate) fn counts(&self) -> [u64; 5] {
         let absent = self.absent.load(Ordering::Relaxed);
         self.stripes.iter().fold([0, absent, 0, 0, 0], |[hits, absent, misses, entries, bytes], stripe| {
@@ -410,8 +411,8 @@ impl RowCache {
 }
 
 impl Stripe {
-    /// Merges `row` into the key's entry. Creates a missing entry if `is_complete_record`, meaning that the row is the
-    /// key's whole record. Returns the change in effective expiry if an entry existed.
+    /// Merges `row` into the key's entry. Creates a missing entry if `is_complete_record`, meaning that the
+    /// row is the key's whole record. Returns the change in effective expiry if an entry existed.
     fn merge(
         &mut self,
         hash: u64,
@@ -438,8 +439,8 @@ impl Stripe {
             let after = entry.elements_bytes();
             self.elements = self.elements - before + after;
             // Evict a collection that outgrows the whole cache, even a hot one, if its elements can be read
-            // by name. A command that needs all elements loads it despite this limit, and it then stays while
-            // in use.
+            // by name. A command that needs all elements loads the collection despite this limit, and it then
+            // stays cached while in use.
             let kind = || entry.collection.as_ref().and_then(|collection| collection.elements().kind());
             if (before..after).contains(&(self.bytes_max * STRIPES * ELEMENTS_SHARE))
                 && matches!(kind(), Some(ElementKind::Hash | ElementKind::Set | ElementKind::SortedSet))

@@ -48,9 +48,9 @@ struct Log {
 }
 
 impl ChangeLog {
-    /// Appends `changes`, which must already be visible to reads. The caller must have executed a full fence
-    /// since, as the poller does. So either this call observes the poll, or a read after the poll sees the
-    /// rows.
+    /// Appends `changes`, which must already be visible to reads. The caller must have executed a full memory
+    /// fence after they became visible, and the poller executes one too. So either this call observes the
+    /// poll, or a read after the poll sees the rows.
     pub(crate) fn add(&self, changes: impl Iterator<Item = KeyChange>) {
         if !self.is_polled() {
             return;

@@ -1,8 +1,8 @@
 //! The elements of a hash, set, sorted set, list or stream, as a CRDT: a last-write-wins (LWW) element map.
 //!
-//! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So writes to
-//! different elements on both sides of a partition all survive. The key's register supersedes every element
-//! row that is not newer, so DEL and SET write one row regardless of the number of elements.
+//! Each element has an [element ID](ElementId) within its key, and the newest row for an ID wins. So writes
+//! to different elements on both sides of a partition all survive. The key's register supersedes every
+//! element row that is not newer, so DEL and SET write one row regardless of the number of elements.
 //!
 //! A deleted element leaves a tombstone, which only suppresses older rows. Reads and counts cover live
 //! elements only, and so do digests as long as any element is live.
@@ -60,6 +60,7 @@ pub struct Elements {
     counts: [usize; ElementKind::COUNT],
     /// Trim watermarks, by ID.
     watermarks: Sequence<TrimWatermark>,
+    /// The row that sets or removes the key's expiry, and so overrides the register's.
     deadline: Option<(Version, Option<Deadline>)>,
     /// Sum of the hashes of the live elements.
     sum: u64,
@@ -236,14 +237,14 @@ impl Elements {
         self.bytes += ELEMENT_BYTES + content.len();
     }
 
-    /// Counts and digests the only row of `id` without storing it, for a
-    /// [summary](crate::read::large::LargeKeyReader::summary).
+    /// Adds a row to the counts and the digest without storing it, for a
+    /// [summary](crate::read::large::LargeKeyReader::summary). Call it at most once per `id`.
     pub(crate) fn count(&mut self, id: ElementId, version: Version, content: Option<&[u8]>) {
         self.update_version_bounds(version);
         content.into_iter().for_each(|content| self.add_to_totals(id, version, content));
     }
 
-    /// The elements without rows at or below `base`. Borrows in the common case that there are none.
+    /// Like [`Elements::newer_than`], but borrows in the common case that no row is at or below `base`.
     pub(crate) fn since(&self, base: Version) -> Cow<'_, Elements> {
         if base <= self.base || self.oldest > base {
             Cow::Borrowed(self)
@@ -283,7 +284,7 @@ impl Elements {
         }
     }
 
-    /// A projection: the rows at `ids`, and a mask of the kinds that have omitted elements.
+    /// Returns a projection, which has only the rows at `ids` and records of which kinds it omits elements.
     #[must_use]
     pub fn projection(&self, ids: impl Iterator<Item = ElementId>) -> Elements {
         let (mut projection, mut counts) = (Elements { base: self.base, ..Elements::default() }, self.counts);
@@ -369,8 +370,8 @@ impl Elements {
         self.deadline().flatten()
     }
 
-    /// The key's expiry, also for a string, if it was set after the register was written. `Some(None)` means
-    /// no expiry.
+    /// The expiry that was set after the register was written, if any. It also applies to a string.
+    /// `Some(None)` means that the expiry was removed.
     pub(crate) fn deadline(&self) -> Option<Option<UnixMillis>> {
         self.deadline.map(|(_, deadline)| deadline.map(|deadline| deadline.at))
     }

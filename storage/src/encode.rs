@@ -1,10 +1,11 @@
 //! The on-disk encoding of rows as engine key-value pairs.
 //!
 //! ```text
-//! row key    prefix u32 BE | db u8 | key length varint | key | cell kind u8 | [actor u64 BE ∣ element ID u8, u128 BE]
-//!            | !hlc u64 BE | !node u64 BE
+//! row key    prefix u32 BE | db u8 | key length varint | key | cell kind u8
+//!            | [actor u64 BE, or element ID (u8, u128 BE)] | !hlc u64 BE | !node u64 BE
 //! row value  kind and flags u8 | [expiry ms u64 BE] | payload
-//! part key   prefix | db | key length | key | 5 | index u32 BE | !hlc u64 BE | !node u64 BE    (value as that of a row)
+//! part key   prefix | db | key length | key | 5 | index u32 BE | !hlc u64 BE | !node u64 BE
+//!            (its value is encoded like a row value)
 //! expiry key expiry ms u64 BE | row key                                                   (value empty)
 //! ```
 //!
@@ -17,7 +18,8 @@
 //! then stores only the length. Parts have the version of their row, are written before it, and are removed
 //! after it ([`crate::superseded`]).
 //!
-//! Varints are LEB128 in shortest form. In value format 0, the top two bits of the first byte are clear.
+//! Varints are LEB128 in shortest form. The top two bits of a row value's first byte are its format, which is
+//! currently 0.
 
 use crate::elements::{ElementId, ElementKind};
 use crate::error::StorageError;
@@ -283,7 +285,7 @@ fn take_base(bytes: &[u8]) -> Option<(Version, &[u8])> {
     Some((Version { hlc: Hlc(u64::from_be_bytes(*hlc)), node: u64::from_be_bytes(*node) }, rest))
 }
 
-/// Appends a length.
+/// Appends a length as a varint.
 pub(crate) fn put_varint(out: &mut Vec<u8>, value: usize) {
     varint::put(out, value as u64);
 }

@@ -37,7 +37,7 @@ pub(crate) enum Advance {
     NextKey,
     /// At the given element of this row's key, which must sort after the current row.
     Element(ElementId),
-    /// After all elements of this row's key.
+    /// At the register of this row's key, after all its elements.
     Register,
     /// The walk ends.
     Stop,
@@ -58,8 +58,8 @@ pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Advance, StorageEr
 
 /// Writes a final batch to the salvaged copy, and replaces the corrupt database with it.
 pub(crate) type InstallCopy<'a> = dyn FnMut(&mut Batch) -> Result<(), StorageError> + 'a;
-/// Receives the prefix ranges that cover all unreadable rows, and calls [`InstallCopy`] to install the salvaged
-/// copy.
+/// Receives the prefix ranges that cover all unreadable rows, and calls [`InstallCopy`] to install the
+/// salvaged copy.
 pub(crate) type FinishSalvage<'a> =
     dyn FnMut(&[PrefixRange], &mut InstallCopy<'_>) -> Result<(), StorageError> + 'a;
 
@@ -123,8 +123,8 @@ pub(crate) trait Engine: Send + Sync {
     }
 
     /// Salvages a corrupt database by replacing it with a copy of all readable data. Reads and writes
-    /// continue except during the final switch. If the node `has_replicas` to repair from, the copy keeps no
-    /// rows in unreadable ranges, because the remaining rows may be stale.
+    /// continue except during the final switch. If other replicas have the data (`has_replicas`), the copy
+    /// keeps no rows in unreadable ranges, because the remaining rows may be stale.
     fn salvage(&self, _has_replicas: bool, _finish: &mut FinishSalvage<'_>) -> Result<(), StorageError> {
         Ok(())
     }

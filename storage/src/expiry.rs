@@ -66,7 +66,7 @@ pub(crate) fn due(
     Ok((due, last))
 }
 
-/// Appends the index key of `due`.
+/// Appends the index key of `entry`.
 pub(crate) fn put_index_key(out: &mut Vec<u8>, due: &DueEntry) {
     let key = KeyRef::new(due.db, &due.key);
     let row =

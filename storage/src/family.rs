@@ -15,7 +15,7 @@ pub(crate) enum Family {
     Tree = 4,
     /// The segments with rows that their Merkle tree does not reflect yet.
     Dirty = 5,
-    /// The transaction log: intents and records of transactions that are not finished, by transaction id.
+    /// The transaction log: intents and records of transactions that are not finished, by transaction ID.
     Transactions = 6,
 }
 

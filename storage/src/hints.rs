@@ -13,10 +13,10 @@
 //! timestamp.
 //!
 //! A hint is removed only if its value still equals the one that was replayed. Every write of a hint assigns
-//! a new sequence number (`sequence`), so an equal value means that no write was missed since, even if hints for
-//! older rows arrive later.
+//! a new sequence number, so an equal value means that no write was missed since, even if hints for older
+//! rows arrive later.
 //!
-//! Removal of hints, repair marks or fallback rows is optimistic ([`Removal`]). The remover first reads them,
+//! Removal of hints, repair marks or fallback rows is optimistic ([`Removal`]). A removal first reads them,
 //! which may be slow, while concurrent commits record the hints that they add. Commits that carry hints may
 //! overlap each other, and are blocked only while the remaining removals are written. Commits without hints
 //! take no lock.
@@ -49,7 +49,7 @@ const MARK_PREFIX: &str = "storage.mark.";
 pub struct Hint {
     pub db: u8,
     pub key: Vec<u8>,
-    /// Timestamp of the missed row; if there are several, the one recorded last.
+    /// Timestamp of the missed row. If several rows were missed, that of the one recorded last.
     pub missed: Hlc,
     /// Sequence number that distinguishes this hint from earlier and later hints for the same key.
     pub sequence: u64,
@@ -231,7 +231,7 @@ pub(crate) struct HintIndex {
     /// The hints and repair marks committed since the current removal began.
     concurrent_commits: Mutex<Option<ConcurrentCommits>>,
     targets: Mutex<BTreeMap<u64, TargetIndex>>,
-    /// Targets for which no hints are stored.
+    /// Targets for which no new hints are stored; see [`crate::Store::close_hints`].
     closed: RwLock<BTreeSet<u64>>,
     /// The sequence number of the next hint.
     sequence: AtomicU64,

@@ -9,16 +9,17 @@ pub const SLOTS: u16 = 16_384;
 
 /// The limit on the [`repeated_name_bytes`] of one commit.
 pub const REPEATED_NAME_BYTES_MAX: usize = 64 << 20;
-/// A name up to this long adds less to a row than the row's fixed overhead, so it does not count as repeated.
+/// A key name up to this long adds less to a row than the row's fixed overhead, so it does not count as
+/// repeated.
 const SHORT_NAME_BYTES: usize = 64;
 
-/// The write amplification, in bytes, of storing `name` in each of `rows` rows. The storage key of every element
-/// contains the name of its collection, although a request or a message carries that name only once.
+/// The write amplification, in bytes, of storing `name` in each of `rows` rows. The storage key of every
+/// element contains the name of its collection, although a request or a message carries that name only once.
 pub fn repeated_name_bytes(name: &[u8], rows: usize) -> usize {
     name.len().saturating_sub(SHORT_NAME_BYTES).saturating_mul(rows)
 }
 
-/// One of the 16,384 arcs of the ring. Always below [`SLOTS`].
+/// One of the 16,384 hash slots into which the ring is divided. Always below [`SLOTS`].
 pub type Slot = u16;
 
 /// A projection: the part of a key's record that a read needs.
@@ -30,7 +31,8 @@ pub enum Projection<'a> {
     /// The whole record, if it is available without a slow load. Otherwise the read reports that, and the
     /// caller may request less.
     WholeIfReady,
-    /// The elements with these [encoded IDs](crate::ElementId::put), and the kinds that have other elements.
+    /// The elements with these [encoded IDs](crate::ElementId::put), and whether the key has other elements
+    /// of each kind.
     Elements(&'a [u8]),
 }
 
@@ -62,7 +64,7 @@ impl<'a> KeyRef<'a> {
         KeyRef { db, key, position, projection: Projection::Whole }
     }
 
-    /// The same key with the projection `projection`.
+    /// The same key with `projection`.
     #[must_use]
     pub fn with_projection(self, projection: Projection<'a>) -> KeyRef<'a> {
         KeyRef { projection, ..self }
@@ -113,7 +115,7 @@ pub fn murmur3_128(bytes: &[u8]) -> u128 {
     murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0).unwrap_or_default()
 }
 
-/// CRC16-CCITT (XModem), as in the Redis Cluster specification, appendix A: sixteen bytes at a time.
+/// CRC16-CCITT (XModem), as in the Redis Cluster specification, appendix A. Processes 16 bytes at a time.
 const CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
 fn crc16(bytes: &[u8]) -> u16 {

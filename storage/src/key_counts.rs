@@ -3,8 +3,8 @@
 //! The row cache usually tells a commit the previous state of a key. The commit then applies the difference,
 //! and the counts stay exact. If the previous state is unknown (the entry was evicted), the commit assumes
 //! that the key already existed, and the slot is *inexact* until it is recounted. After a restart every slot
-//! is *uncounted*. Recounts are optimistic: the caller registers first ([`KeyCounts::begin`]), and the result is
-//! discarded if the slot changed in the meantime.
+//! is *uncounted*. Recounts are optimistic: the caller registers first ([`KeyCounts::begin_recount`]), and
+//! the result is discarded if the slot changed in the meantime.
 //!
 //! Keys also expire without a write. Each slot is counted as of some time, and records the earliest and
 //! latest expiry among its keys. Between those two times the slot is also inexact. The expiry sweeper
@@ -19,7 +19,8 @@ use crate::record::EffectiveExpiry;
 use crate::slots::{SlotRun, SlotSet};
 use crate::version::{Hlc, UnixMillis, Version};
 
-/// Maximum number of slots that [`KeyCounts::first_live_run`] returns at once. A page of keys rarely needs more.
+/// Maximum number of slots that [`KeyCounts::first_live_run`] returns at once. A page of keys rarely needs
+/// more.
 const LIVE_SLOTS_MAX: usize = 1_024;
 
 /// Statistics on the live keys of a database, or of a subset of its slots.
@@ -81,7 +82,7 @@ struct SlotState {
     changes: u32,
 }
 
-/// See the [module](self).
+/// The key counts of all slots and databases.
 pub(crate) struct KeyCounts(Mutex<Counts>);
 
 struct Counts {
@@ -90,10 +91,11 @@ struct Counts {
     databases: Vec<Vec<SlotCount>>,
     /// The flush versions, per database, that the counts reflect.
     flush_versions: Arc<Vec<Version>>,
-    /// A superset of the slots whose count is inexact or includes expiring keys. [`KeyCounts::slots_to_recount`] examines only
-    /// these, and removes the others.
+    /// A superset of the slots whose count is inexact or includes expiring keys.
+    /// [`KeyCounts::slots_to_recount`] examines only these, and removes the others.
     candidates: SlotSet,
-    /// The time by which slots were last removed from `candidates`. If the clock goes back, all are candidates again.
+    /// The time at which the candidates were last examined. If the clock goes back, all slots are candidates
+    /// again.
     examined_at: UnixMillis,
 }
 
@@ -204,7 +206,7 @@ impl KeyCounts {
         counts.candidates = SlotSet::all();
     }
 
-    /// Applies `changes`, which were computed under the flush versions `flush_versions`.
+    /// Applies `transitions`, which were computed under `flush_versions`.
     pub(crate) fn apply(&self, changes: &[(Slot, u8, ExpiryTransition)], flush_versions: &Arc<Vec<Version>>) {
         if changes.is_empty() {
             return;
@@ -222,8 +224,8 @@ impl KeyCounts {
         }
     }
 
-    /// Installs new flush versions. All commits that began before `flush_versions` took effect must have been
-    /// applied. `newest` is the highest timestamp of any row, read after that point.
+    /// Installs new flush versions. All commits that began before they took effect must have been applied.
+    /// `newest` is the highest timestamp of any row, read after that point.
     pub(crate) fn flush(&self, flush_versions: Arc<Vec<Version>>, newest: Hlc) {
         let mut counts = self.0.lock();
         let mut accuracy = Accuracy::Exact;
@@ -236,7 +238,8 @@ impl KeyCounts {
                 accuracy = Accuracy::Approximate;
             }
             match counts.databases.get_mut(db) {
-                // Do not clear: keys newer than the flush version remain to be counted.
+                // Zero the counts but keep the vector: an empty one would mean that the database has no keys,
+                // and those newer than the flush version remain to be counted.
                 Some(slot_counts) if has_newer_rows => slot_counts.fill(SlotCount::default()),
                 Some(slot_counts) => slot_counts.clear(),
                 None => {}
@@ -281,9 +284,9 @@ impl KeyCounts {
         Recount(run.iter().map(|slot| (slot, changes(slot))).collect())
     }
 
-    /// Completes a recount of the keys that were live at `now` under the flush versions `flush_versions`. All
-    /// commits that the recount may have seen must have been applied. Slots that changed since the recount
-    /// began keep their counts.
+    /// Completes a recount of the keys that were live at `now` under `flush_versions`. All commits that the
+    /// recount may have seen must have been applied. Slots that changed since the recount began keep their
+    /// counts.
     pub(crate) fn finish_recount(
         &self,
         recount: &Recount,

@@ -2,15 +2,16 @@
 //!
 //! A tombstone must stay until every replica has it, or the deleted value can be resurrected. A slot's
 //! watermark is a timestamp up to which its replicas agree that all of them have every row
-//! ([`GcWatermark::hidden`]). A key that is *dead* at the watermark
-//! ([`Record::apply_gc_watermark`](crate::Record::apply_gc_watermark)) is then treated as if it had never existed.
+//! ([`GcWatermark::hidden`]). A key is *dead* at the watermark if it was deleted or had expired by then
+//! ([`Record::is_dead_at`](crate::Record::is_dead_at)). Such a key is treated as if it had never existed.
 //! Replicas learn of the watermark at different times, so it advances in three phases. Each phase begins only
 //! after all replicas have completed the previous one:
 //!
 //! 1. `hidden`: Merkle trees omit dead keys, and reads report them as absent. An increment still writes a new
 //!    register, as on an expired key, because a replica that still sees the tombstone would discard a counter
-//!    based on no register.
-//! 2. `counted`: all replicas hide the dead keys, so increments start from no register, as on a new key.
+//!    that has no base register.
+//! 2. `counted`: all replicas hide the dead keys, so an increment writes a counter without a base register,
+//!    as on a new key.
 //! 3. `purged`: no node can still add to a counter on a dead register, and another anti-entropy session has
 //!    confirmed that all replicas have the earlier additions. The rows may be removed
 //!    ([`Store::purge`](crate::Store::purge)).
@@ -45,7 +46,7 @@ pub struct GcWatermark {
 }
 
 impl GcWatermark {
-    /// The maximum of both in each phase, capped by the preceding phase.
+    /// For each phase, the greater of the two timestamps, but at most that of the preceding phase.
     fn raised_to(self, other: GcWatermark) -> GcWatermark {
         let hidden = self.hidden.max(other.hidden);
         let counted = self.counted.max(other.counted).min(hidden);

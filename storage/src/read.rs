@@ -18,8 +18,8 @@ use crate::version::Version;
 
 /// Maximum string length; no request can be longer.
 const STRING_BYTES_MAX: usize = u32::MAX as usize;
-/// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can only count that
-/// against its memory budget once the read has returned.
+/// Strings at least this long are read one at a time. Each reader gets its own copy, and the server can count
+/// that copy against its memory budget only once the read has returned.
 const EXCLUSIVE_BYTES: usize = 16 << 20;
 const CELL_KIND_MISMATCH: &str = "a row's value does not match its cell type";
 
@@ -36,7 +36,7 @@ pub(crate) enum Strings {
 
 /// Reads `key` from the engine. Returns `None` if the key has more than `elements_max` elements, including
 /// tombstones, or if a [`Tier::Memory`] read would need disk I/O. Assembling a long string is slow, so it
-/// counts as disk I/O. `assembling` serializes reads of [`EXCLUSIVE_BYTES`] or more.
+/// counts as disk I/O. `assembly_lock` serializes reads of [`EXCLUSIVE_READ_BYTES_MIN`] or more.
 pub(crate) fn newest(
     engine: &dyn Engine,
     key: KeyRef<'_>,
@@ -81,7 +81,7 @@ pub(crate) struct RecordAssembler {
     cells: RecordBuilder<'static>,
     /// Number of sibling cells seen.
     sibling_cells: usize,
-    /// Number of elements seen, including tombstones but not those that were [omitted](large::Choice).
+    /// Number of elements seen, including tombstones but not those that were [omitted](large::ElementAction).
     elements: usize,
     partial: Option<PartialString>,
     complete: Option<Record>,

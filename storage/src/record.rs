@@ -52,6 +52,7 @@ const COUNTER_BYTES: usize = 48;
 /// The newest row of every cell of one key. Cheap to clone; immutable.
 #[derive(Clone, Default)]
 pub struct Record {
+    /// The encoded record without its elements.
     head: Option<Shared>,
     /// The key's collection elements.
     elements: Option<Arc<Collection>>,
@@ -67,7 +68,7 @@ pub(crate) struct Collection {
     string: OnceLock<Option<Vec<u8>>>,
 }
 
-/// Clones in order to modify, so the cached encodings are not copied.
+/// A collection is cloned in order to be modified, so the cached encodings are not copied.
 impl Clone for Collection {
     fn clone(&self) -> Collection {
         Collection::from(self.elements.clone())
@@ -169,7 +170,7 @@ impl<'a> Register<'a> {
 /// The newest row of one counter cell of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CounterCell {
-    /// The node incarnation that owns the cell.
+    /// The actor that owns the cell.
     pub actor: u64,
     pub version: Version,
     /// The register version that the sum is relative to.
@@ -187,7 +188,7 @@ impl Record {
     /// The record of a key without any row.
     pub const ABSENT: Record = Record { head: None, elements: None };
 
-    /// A record of one register row and no counters.
+    /// A record that consists of one register row.
     pub fn from_register(version: Version, expiry: Option<UnixMillis>, value: Option<&[u8]>) -> Record {
         let register = Some(Register { version, expiry, value, encoding: None });
         RecordBuilder { register, ..RecordBuilder::default() }.build()
@@ -241,7 +242,7 @@ impl Record {
         self.with_elements(wanted)
     }
 
-    /// Applies the projection `projection`.
+    /// Applies `projection`.
     #[must_use]
     pub(crate) fn project(self, projection: Projection<'_>) -> Record {
         match (projection, self.elements()) {
@@ -346,7 +347,7 @@ impl Record {
         })
     }
 
-    /// Whether the record has counter cells at all (the common record has none).
+    /// Whether the record has counter cells at all (most records have none).
     pub fn has_counters(&self) -> bool {
         self.counter_count() > 0
     }
@@ -386,9 +387,8 @@ impl Record {
         }
     }
 
-    /// A 64-bit digest of the state that replicas must agree on under the flush version `flush_version`:
-    /// [`Record::digest`] plus the expiry. `None` if no row remains, so that the key is equivalent to an
-    /// absent one.
+    /// A 64-bit digest of the state that replicas must agree on under `flush_version`: [`Record::digest`]
+    /// plus the expiry. `None` if no row remains, so that the key is equivalent to an absent one.
     ///
     /// An expired value and its swept tombstone, which has the same version and expiry, have the same digest.
     /// Counter cells that the register has superseded do not affect the digest, and do not make the key

@@ -5,7 +5,8 @@ use crate::key::{KeyRef, repeated_name_bytes};
 use crate::siblings::SiblingSet;
 use crate::version::{UnixMillis, Version};
 
-/// What a process adds to its actor ID to rotate it. The bits below identify the process.
+/// A process switches to a new actor ID (*rotates* it) by adding this to the current one. The lower 48 bits
+/// identify the process.
 pub const ACTOR_ROTATION: u64 = 1 << 48;
 
 /// Whether two actor IDs belong to one process: they differ by a multiple of [`ACTOR_ROTATION`].
@@ -20,12 +21,12 @@ pub enum Cell {
     Register,
     /// One actor's share of a PN-counter. Only that actor writes it.
     Counter {
-        /// The node incarnation that owns the cell.
+        /// The actor that owns the cell.
         actor: u64,
     },
     /// The key's siblings as one actor knows them ([`crate::siblings`]). Only that actor writes it.
     Siblings {
-        /// The node incarnation that owns the cell.
+        /// The actor that owns the cell.
         actor: u64,
     },
     /// An element of a collection.
@@ -35,7 +36,8 @@ pub enum Cell {
     Patch,
 }
 
-/// Redis always uses the `raw` encoding for longer strings, so they have no [`StringEncoding`].
+/// Maximum length of a string in Redis's `embstr` encoding. Longer strings are always `raw`, so they have no
+/// [`StringEncoding`].
 pub const EMBSTR_BYTES_MAX: usize = 44;
 
 /// The encoding that Redis would use for a string, where it cannot be inferred from the bytes. Only
@@ -80,8 +82,8 @@ pub enum Body<'a> {
         /// Sum of the actor's increments on that base, modulo 2^64.
         sum: i64,
     },
-    /// A sibling set on top of the register row of version `base` ([`Version::ZERO`] when there was none). Only in a
-    /// [`Cell::Siblings`].
+    /// A sibling set on top of the register row of version `base` ([`Version::ZERO`] when there was none).
+    /// Only in a [`Cell::Siblings`].
     Siblings {
         /// The register version that the set is based on; at most the row's own version. A set on a newer
         /// base supersedes it.

@@ -67,8 +67,8 @@ pub(crate) struct ScanSpec<'a> {
     pub(crate) detail: Detail<'a>,
 }
 
-/// The data to read for each key. All variants but the first two use bounded memory, regardless of the number
-/// of elements.
+/// The data to read for each key. All variants except `Values` and `Versions` use bounded memory, regardless
+/// of the number of elements.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Detail<'a> {
     /// The whole record.
@@ -182,8 +182,8 @@ pub(crate) struct ScannedKey<'a> {
     pub(crate) keys: usize,
 }
 
-/// Visits every key of `range`, with its record if it is `wanted`. Once `visit` returns `false`, stops at the
-/// end of the current prefix and returns the next prefix.
+/// Visits every key of `range`, with its record if `wanted` returns `true` for it. Once `visit` returns
+/// `false`, stops at the end of the current prefix and returns the next prefix.
 pub(crate) fn each_key(
     engine: &dyn Engine,
     range: ScanSpec<'_>,
@@ -309,7 +309,8 @@ impl Walker<'_> {
 }
 
 impl CurrentKey {
-    /// Whether `row_key` is one of this key's rows. The length before the key makes the shared part prefix-free.
+    /// Whether `row_key` is one of this key's rows. Keys are length-prefixed, so no other key's rows begin
+    /// with the same bytes.
     fn owns_row(&self, row_key: &[u8]) -> bool {
         row_key.starts_with(&self.key_prefix)
     }

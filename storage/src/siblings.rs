@@ -47,7 +47,7 @@ pub struct Dot {
     /// A hybrid logical clock timestamp (see [`crate::Hlc`]), greater than every event of the key that the
     /// actor had seen.
     pub event: u64,
-    /// The node incarnation that made the write.
+    /// The actor that made the write.
     pub actor: u64,
 }
 
@@ -149,8 +149,8 @@ impl VersionVector {
         other.iter().for_each(|dot| self.observe(dot));
     }
 
-    /// Keeps only the actors that satisfy `keep`. Pruning makes no false claim: the vector merely covers
-    /// fewer events.
+    /// Keeps only the actors that satisfy `keep`. This is safe for the vector itself, which then merely
+    /// covers fewer events.
     pub fn retain(&mut self, mut keep: impl FnMut(u64) -> bool) {
         self.0.retain(|entry| keep(entry.0));
     }
@@ -250,8 +250,9 @@ impl<'a> SiblingSet<'a> {
         self.siblings.insert(at, sibling);
     }
 
-    /// Prunes the actors that have no sibling, except `actor`. Safe only on a new base, on which none of them
-    /// can have written; otherwise a replaced value could be resurrected.
+    /// Prunes the actors that have no sibling, except `actor`. Safe only if the set is based on a new
+    /// register version, on which none of those actors can have written; otherwise a replaced value could be
+    /// resurrected.
     pub fn prune_other_actors(&mut self, actor: u64) {
         let siblings = &self.siblings;
         self.seen.retain(|seen| seen == actor || siblings.iter().any(|sibling| sibling.dot.actor == seen));

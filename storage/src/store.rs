@@ -98,11 +98,10 @@ pub struct Store {
     replacing: RwLock<()>,
     commits: AtomicU64,
     rows_committed: AtomicU64,
-    /// As in [`StoreOptions`].
+    /// See [`StoreOptions::large_elements`].
     large_elements: usize,
-    /// Hashes of the keys known to be large, uncached collections, so that none is scanned twice to find that
-    /// out. For a collection that does not fit in the cache, the value is its register's version at that
-    /// time.
+    /// The hashes of keys that were found to be large, uncached collections, which saves scanning them again.
+    /// If a collection did not fit in the cache, the value is the version of its register at that time.
     large_keys: Mutex<HashMap<u64, Option<Version>>>,
     /// Held while a large collection is loaded.
     loading: Mutex<()>,
@@ -224,8 +223,8 @@ impl Store {
     }
 
     /// Registers a read-modify-write (RMW) of `key` with `version`, before its read. From then on,
-    /// [`Store::may_have_newer_rmw`] is true for older rows. Returns whether `version` is newer than every RMW
-    /// of the key with an [unknown outcome](Store::record_unknown_outcome).
+    /// [`Store::may_have_newer_rmw`] is true for older rows. Returns whether `version` is newer than every
+    /// RMW of the key with an [unknown outcome](Store::record_unknown_outcome).
     pub fn begin_rmw(&self, key: KeyRef<'_>, version: Version) -> bool {
         let hash = key.hash64();
         self.bounds.begin_rmw(hash, version.hlc);
@@ -250,8 +249,8 @@ impl Store {
         self.bounds.record_failover(hash, requested_at);
     }
 
-    /// Whether [`Store::record_failover`] may have covered an RMW requested at `requested_at`. After a restart, true
-    /// for all earlier requests.
+    /// Whether another node may have [taken over](Store::record_failover) an RMW requested at `requested_at`.
+    /// After a restart, true for all earlier requests.
     pub fn is_failed_over(&self, hash: u64, requested_at: Hlc) -> bool {
         self.bounds.failed_over_until(hash) >= requested_at
     }
@@ -272,14 +271,14 @@ impl Store {
         self.changes.add(iter::once(KeyChange { db: key.db, key: key.key.to_vec(), version: Version::ZERO }));
     }
 
-    /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that their
-    /// memory stalls overlap. Affects only performance.
+    /// Prefetches the cache entries of up to [`PREFETCH_KEYS_MAX`] keys that are about to be read, so that
+    /// their memory stalls overlap. Affects only performance.
     pub fn prefetch(&self, hashes: impl Iterator<Item = u64> + Clone) {
         self.cache.prefetch(hashes);
     }
 
-    /// Reads the newest row of each cell of `key`, limited to the key's [projection](Projection). May block on
-    /// disk I/O.
+    /// Reads the newest row of each cell of `key`, limited to the key's [projection](Projection). May block
+    /// on disk I/O.
     pub fn read(&self, key: KeyRef<'_>) -> Result<Record, StorageError> {
         match self.read_unless_large(key, true)? {
             Some(record) => Ok(record),
@@ -287,8 +286,8 @@ impl Store {
         }
     }
 
-    /// Like [`Store::read`], with or without a long string. Returns `None` for a large collection that is not
-    /// cached, unless only some of its elements are requested.
+    /// Like [`Store::read`], but leaves a long string empty unless `with_string` is set. Returns `None` for a
+    /// large, uncached collection, unless the projection names only some of its elements.
     pub fn read_unless_large(
         &self,
         key: KeyRef<'_>,
@@ -315,7 +314,7 @@ impl Store {
         strings: Strings,
     ) -> Result<Option<Record>, StorageError> {
         let lookup = self.cache.get(key);
-        // Count only client requests as usage: they try memory first, and background tasks do not.
+        // Record only client reads for eviction: they try memory first, and background tasks do not.
         if tier == Tier::Memory && self.access_stats.is_enabled() && !matches!(lookup, Lookup::Absent) {
             self.access_stats.record_read(key.slot(), key.hash64());
         }

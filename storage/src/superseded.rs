@@ -33,8 +33,7 @@ pub(crate) struct SupersededFilter {
 }
 
 impl SupersededFilter {
-    /// Creates the filter for a compaction that begins under the flush versions `flush_versions`, indexed by
-    /// database number.
+    /// Creates the filter for a compaction that begins under `flush_versions`, indexed by database number.
     pub(crate) fn new(flush_versions: Arc<Vec<Version>>) -> SupersededFilter {
         SupersededFilter { flush_versions, ..SupersededFilter::default() }
     }

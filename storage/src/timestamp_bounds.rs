@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use crate::version::Hlc;
 
-/// Log2 of the number of key buckets, which take 1 MiB. About 2 in 100,000 writes collide with another key's
-/// write that is a millisecond newer.
+/// Log2 of the number of key buckets, which take 1 MiB in total. About 2 in 100,000 writes collide with
+/// another key's write that is a millisecond newer.
 const BUCKETS_BITS: u32 = 16;
 
-/// Few enough to stay in the CPU cache.
+/// Number of buckets for rare events: few enough to stay in the CPU cache.
 const RARE_BUCKETS: usize = 1 << u8::BITS;
 
 /// The highest timestamp of any register row and of any RMW, per bucket of keys. Never an underestimate. It
@@ -84,8 +84,8 @@ impl TimestampBounds {
     }
 
     /// Records that an RMW with timestamp `clock` begins on the key with `hash`. For any concurrent commit,
-    /// either the RMW's read sees the row, or the commit sees the RMW through [`TimestampBounds::rmw`]: both sides
-    /// execute a full fence between their write and their read.
+    /// either the RMW's read sees the row, or the commit sees the RMW through
+    /// [`TimestampBounds::latest_rmw`]: both sides execute a full fence between their write and their read.
     pub(crate) fn begin_rmw(&self, hash: u64, clock: Hlc) {
         if let Some(bucket) = self.bucket(hash) {
             bucket.rmw.fetch_max(clock.0, Ordering::SeqCst);

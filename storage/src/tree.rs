@@ -9,10 +9,10 @@
 //! own. Sums detect differences equally well unless an attacker crafts hashes, and only cluster nodes assign
 //! versions.
 //!
-//! Each slot has its own leaves ([`leaves`]) in a column family, and their total in memory. Commits mark the
-//! segments that they change as dirty ([`marks`]), and a digest request first rehashes the dirty leaves.
-//! There is no background hashing: frequently written segments would be rehashed and marked dirty many times
-//! between two anti-entropy sessions.
+//! Each slot has its own leaves ([`leaves`]) in a column family. Their sum, the root, is also kept in memory.
+//! Commits mark the segments that they change as dirty ([`marks`]), and a digest request first rehashes the
+//! dirty leaves. There is no background hashing: frequently written segments would be rehashed and marked
+//! dirty many times between two anti-entropy sessions.
 //!
 //! A slot is *stale* when dirty marks are insufficient: part of its tree is corrupt, or a flush version has
 //! advanced and hides keys. The set of stale slots is a metadata record, and every segment of a stale slot
@@ -190,7 +190,7 @@ pub(crate) fn put_stale(stale: &SlotSet, batch: &mut Batch) {
     batch.put_meta(META_TREE, &out);
 }
 
-/// Decodes that record. If it is missing or unusable, every slot is stale.
+/// Decodes the metadata record of the stale slots. If it is missing or unusable, every slot is stale.
 fn decode_stale(bytes: Option<&[u8]>) -> SlotSet {
     match bytes {
         Some([VERSION]) => SlotSet::default(),
@@ -200,7 +200,7 @@ fn decode_stale(bytes: Option<&[u8]>) -> SlotSet {
 }
 
 impl MerkleTrees {
-    /// Loads the trees from `engine`. Reads each slot's head, but not its leaves. If the heads or the dirty
+    /// Loads the trees from `engine`. Reads each slot's root, but not its leaves. If the roots or the dirty
     /// marks are unreadable, all slots are stale.
     pub(crate) fn open(engine: &dyn Engine) -> Result<MerkleTrees, StorageError> {
         let stored = decode_stale(engine.get(Family::Meta, META_TREE.as_bytes())?.as_deref());

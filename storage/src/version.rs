@@ -23,7 +23,7 @@ impl Hlc {
     }
 }
 
-/// When and where a row was written: the clock of its coordinator, then the coordinator's node id.
+/// When and where a row was written: its coordinator's timestamp, then the coordinator's node ID.
 ///
 /// Versions are compared the same way on every node, so every replica picks the same newest row.
 /// Two rows of equal version are the same row.
@@ -31,7 +31,7 @@ impl Hlc {
 pub struct Version {
     /// The coordinator's hybrid logical clock at the time of the write.
     pub hlc: Hlc,
-    /// The coordinator's node id; breaks ties between equal clocks.
+    /// The coordinator's node ID; breaks ties between equal timestamps.
     pub node: u64,
 }
 

@@ -152,7 +152,7 @@ fn a_store_with_a_corrupt_first_block_opens_and_rebuilds_its_key_filter_after_sa
     let dir = tempfile::tempdir().unwrap();
     drop(populated_store(dir.path(), Level::LastLevel));
     for file in tables(dir.path()).into_iter().filter(|file| has_rows(file)) {
-        // In its first block.
+        // Corrupt the file's first block.
         flip(&file, 100);
     }
     let store =

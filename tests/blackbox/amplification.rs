@@ -1,4 +1,5 @@
-//! A small request does not take gigabytes: it is served in bounded memory, or rejected before it writes (`docs/limits.md`).
+//! Memory amplification: a small request cannot make a node allocate gigabytes. It is served in bounded
+//! memory, or rejected before it writes (`docs/limits.md`).
 //!
 //! Sparse strings (`SETRANGE` at a high offset) provide large values without the time it takes to store them.
 
@@ -11,7 +12,8 @@ use crate::support::client::encode;
 use crate::support::{Client, Cluster, Node, Reply, eventually, eventually_equals, ports};
 
 const MIB: usize = 1 << 20;
-/// The budget of a test node is 640 MiB. Each unbounded variant of the requests below takes several gigabytes.
+/// A test node's memory budget for requests is 640 MiB. Without limits, each request below would take several
+/// gigabytes.
 const PEAK_BYTES_MAX: u64 = 1 << 30;
 const KEY_TOO_LONG: &str = "ERR key name is too long";
 const KEY_REPEATED: &str = "ERR key name length times number of elements";
@@ -233,7 +235,7 @@ fn a_transaction_over_the_budget_fails_as_a_whole() {
         assert_fails(&eval(&mut client, &format!("redis.call('set', 'marker', 1) {body}")), "OOM");
     }
     assert_eq!(client.run("DBSIZE"), Reply::Integer(1));
-    // Overwritten values and the replies that a script has received are not held.
+    // Overwritten values, and replies that a script has already received, do not count against the budget.
     let script = "for i = 1, 24 do redis.call('copy', 'big', 'copy', 'replace') end return 1";
     assert_eq!(eval(&mut client, script), Reply::Integer(1));
     assert_bounded(&cluster.nodes[0]);
@@ -244,7 +246,7 @@ fn a_transaction_over_a_limit_does_not_fail_the_rest_of_its_group_commit() {
     let cluster = Cluster::start(1);
     let long = "k".repeat(2_000);
     let mut clients: Vec<Client> = (0..16).map(|_| cluster.client(0)).collect();
-    // The loop makes a script yield, so that others join its group.
+    // The loop makes a script yield, so that other scripts join its group commit.
     let script =
         "redis.call('incr', KEYS[1]) for i = 1, 300000 do end return redis.call('hset', ARGV[1], 'f', 'v')";
     for (index, client) in clients.iter_mut().enumerate() {
@@ -273,7 +275,7 @@ fn unread_replies_and_uploads_share_one_budget() {
         assert_eq!(&first, b"$");
         hogs.push(hog);
     }
-    // Less than 20 MiB are left.
+    // Less than 20 MiB of the budget is left.
     assert_fails(&client.run("GET medium"), "OOM");
     assert_eq!(client.run("SET small v"), Reply::ok());
 
@@ -357,13 +359,14 @@ fn a_long_transaction_does_not_block_other_clients() {
 /// Sends `requests`, and resets the connection without reading the replies.
 fn send_and_reset(node: &Node, requests: &[u8]) {
     let mut stream = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    // The node closes a connection beyond `maxclients`. Otherwise the reply shows that the requests were read.
+    // The node closes a connection beyond `maxclients`. On any other connection, the reply to PING shows that
+    // the node has read the requests.
     let _ = stream.write_all(&[&encode(&[b"PING"])[..], requests].concat());
     let _ = stream.read(&mut [0; 1]);
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
 }
 
-/// Starts a script that holds the key `hot` until the returned client is dropped.
+/// Starts a script that locks the key `hot` until the returned client is dropped.
 fn hold_key(node: &Node) -> Client {
     let mut holder = node.client();
     let script = b"redis.call('incr', 'hot') while true do end";

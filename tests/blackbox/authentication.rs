@@ -1,4 +1,5 @@
-//! Authentication fails closed: on new nodes, after the loss of replicas, at the peer port, and for deleted users.
+//! Authentication fails closed: on new nodes, after the loss of replicas, at the peer port, and for deleted
+//! users.
 
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -79,7 +80,8 @@ fn without_a_cluster_secret_peers_must_know_requirepass() {
     assert_eq!(nodes[2].client_when_ready().run("GET k").error(), NOAUTH);
 }
 
-/// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address to dial.
+/// Relays one connection to `port` through a socket that belongs to another Unix user. Returns the address to
+/// dial.
 fn relay_as_other_user(port: u16) -> String {
     const OTHER_UID: u32 = 65_534;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

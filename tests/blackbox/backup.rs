@@ -230,8 +230,8 @@ fn corruption_that_resembles_a_truncated_log_is_detected() {
     let table = sst_files(&back_up(&cluster, dir.path())).remove(0);
     let log = table.with_file_name(fs::read_to_string(table.with_file_name("CURRENT")).unwrap().trim());
     let mut bytes = fs::read(&log).unwrap();
-    // A log record's header is a 4-byte checksum, a 2-byte length and a type. Make the last record extend
-    // past the end of the file.
+    // RocksDB's MANIFEST is a log. A record's header is a 4-byte checksum, a 2-byte length and a type. Make
+    // the last record extend past the end of the file.
     let next = |at: &usize| {
         let end = at + 7 + usize::from(u16::from_le_bytes([bytes[at + 4], bytes[at + 5]]));
         (end < bytes.len()).then_some(end)

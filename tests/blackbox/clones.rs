@@ -58,7 +58,7 @@ fn clones_of_a_whole_cluster_do_not_affect_the_original() {
     }
     for clone in &mut clones {
         while clone.is_running() {
-            // The outcome does not matter.
+            // A clone may accept or reject the flush. It must not reach the original cluster.
             let flush = || Client::try_connect(clone.address())?.try_run("FLUSHALL");
             let _ = flush();
         }

@@ -178,8 +178,8 @@ fn a_restarted_node_receives_every_element_that_it_missed() {
     });
 }
 
-/// Commands on named elements do not wait for a large collection to be loaded into memory. All other commands
-/// do.
+/// Commands that access elements by name do not wait for a large collection to be loaded into memory. All
+/// other commands do.
 #[test]
 fn a_large_collection_is_usable_immediately_after_a_restart() {
     let mut cluster = Cluster::start(3);
@@ -232,8 +232,9 @@ fn a_read_of_an_uncached_large_collection_keeps_its_pipeline_order_and_database(
 
 #[test]
 fn a_stale_replica_of_an_emptied_large_set_neither_returns_it_nor_blocks_writes() {
-    // Found by `channels_redis`: an RMW retried forever, because read repair cannot reconcile projections
-    // that differ only in whether more elements follow. Hints and anti-entropy are disabled.
+    // Regression test, found with the Python library `channels_redis`. A read-modify-write retried forever,
+    // because read repair cannot reconcile partial reads of a collection that differ only in whether more
+    // elements follow. Hints and anti-entropy are disabled.
     let mut cluster = Cluster::start_with(3, &["--max-hint-bytes", "0", "--repair-interval", "0"]);
     let members: String = (0..2_000).map(|member| format!(" {member}")).collect();
     // With this many keys, the stale node is the primary of some.

@@ -40,8 +40,8 @@ fn lfu_keeps_keys_read_on_any_node_and_evicts_the_rest_from_all_replicas() {
     clients.pop();
     cluster.nodes[2].kill();
     cluster.wait_until_marked_down(&[2]);
-    // Read the oldest keys, on this node only. By the time its size accounting finishes, it has reported the
-    // reads to the other node.
+    // Read the oldest keys, on this node only. By the time it has measured its data size, it has also
+    // reported the reads to the other node.
     clients[0].run("CONSISTENCY ONE");
     for (limit, line) in [("500kb", "max-data is reached"), ("1gb", "below max-data again")] {
         (0..32).for_each(|_| assert_eq!(existing(&mut clients[0], 0..100), 100));

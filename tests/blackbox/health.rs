@@ -1,5 +1,5 @@
-//! Node health: whether a node can serve, for how much longer, and whether another node may stop. Status,
-//! HTTP, INFO and metrics must agree.
+//! Node health: whether a node can serve requests, whether it will soon fail to, and whether it is safe to
+//! stop another node. `gyre status`, the HTTP health check, INFO and the metrics must agree.
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ fn a_node_is_healthy_only_while_all_slots_have_a_quorum() {
     assert_eq!(nodes[0].cluster_info().unwrap().0, "fail");
 }
 
-/// The gossip failure detector takes longer to mark them down.
+/// The health state must not wait for the gossip failure detector, which takes longer to mark frozen peers as
+/// down.
 #[test]
 fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
     let cluster = Cluster::start(3);
@@ -62,7 +63,8 @@ fn health_is_unavailable_as_soon_as_frozen_peers_cause_rejections() {
         Reply::Error(error) if error.starts_with("UNAVAILABLE") => Ok(()),
         reply => Err(reply),
     });
-    // Allow time for another worker to publish its state.
+    // Workers detect unresponsive peers independently, so allow time for the other worker to publish its
+    // state.
     std::thread::sleep(Duration::from_millis(200));
     assert_eq!(health_state(&mut client), "unavailable");
     for node in &cluster.nodes[1..] {

@@ -98,7 +98,7 @@ fn a_log_with_whole_batches_of_expired_keys_preserves_other_expiry_times() {
     let cluster = Cluster::start(1);
     let mut lines = vec!["SET token v PXAT 4102444800000".to_string()];
     lines.extend((0..3_000).flat_map(|key| [format!("SET short{key} v PXAT 5"), format!("DEL short{key}")]));
-    // The last batch of commands is exactly full.
+    // Pad the log, so that the importer's last batch of commands is exactly full.
     lines.resize(7_000, "DEL short0".into());
     succeeded(&import_content(&cluster, &encoded(&lines), &[]));
     assert_eq!(cluster.client(0).run("PEXPIRETIME token"), Reply::Integer(4_102_444_800_000));
@@ -186,7 +186,7 @@ fn an_interrupted_import_is_reported_and_leaves_no_partially_replayed_log() {
         assert!(text.contains("If no summary follows, keys are missing"), "{text}");
         assert_eq!(text.contains("The import is unfinished"), signal != Signal::KILL, "{text}");
         assert_eq!(cluster.client(0).run("KEYS *").array(), []);
-        eventually_equals("the staging node is removed", &0, || {
+        eventually_equals("the importer's temporary files are removed", &0, || {
             fs::read_dir(temporary.path()).unwrap().count()
         });
     }

@@ -1,5 +1,5 @@
-//! Large values on three nodes: they are slow but never rejected, and memory use is proportional to their
-//! size.
+//! Large values on three nodes: writing them may be slow but always succeeds, and memory use is proportional
+//! to their size.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;

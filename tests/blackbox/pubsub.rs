@@ -73,7 +73,8 @@ fn a_message_reaches_subscribers_at_every_node() {
     assert_eq!(publishers[0].run("PUBSUB CHANNELS"), Reply::Array(vec![]));
 }
 
-/// With one replica per channel, most nodes must ask another node for the channel's subscribers.
+/// Channels have replicas, like keys. With a replication factor of one, most nodes must ask another node for
+/// a channel's subscribers.
 #[test]
 fn messages_of_one_connection_and_channel_arrive_in_order_across_nodes() {
     let mut rounds = HashMap::new();
@@ -95,8 +96,8 @@ fn messages_of_one_connection_arrive_in_order_where_every_node_is_a_replica() {
     assert_eq!(received, 480);
 }
 
-/// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Invokes the callback with
-/// the channel and round number of each message that a subscriber on another node receives.
+/// Publishes a mix of long and short messages on one node, round-robin to twelve channels. Calls `on_message`
+/// with the channel and round number of each message that a subscriber on another node receives.
 fn publish_in_order(replication_factor: &str, mut on_message: impl FnMut(&str, i32)) {
     let cluster = Cluster::start_with(3, &["--replication-factor", replication_factor]);
     let (mut subscriber, publisher) = (cluster.client(0), cluster.client(2));
@@ -160,7 +161,8 @@ fn messages_are_delivered_while_a_node_is_down_and_after_it_restarts() {
     eventually_equals("the subscriber is counted", &Reply::Integer(1), || restarted.run("PUBLISH news x"));
 }
 
-/// A channel moves to another node, together with its subscriber state.
+/// Channels are placed on the ring like keys, so the join moves some of them to the new node, together with
+/// their subscriber state.
 #[test]
 fn no_message_is_missed_while_a_node_joins() {
     let mut cluster = Cluster::start_with(2, &["--replication-factor", "1"]);
@@ -189,7 +191,7 @@ fn no_message_is_missed_while_a_node_joins() {
     }
 }
 
-/// While its replica is down, no node tracks the channel's subscriber count.
+/// While a channel's only replica is down, no node tracks its subscriber count.
 #[test]
 fn a_channel_works_while_its_only_replica_is_down() {
     let mut cluster = Cluster::start_with(3, &["--replication-factor", "1"]);

@@ -77,7 +77,7 @@ fn an_endless_script_is_visible_at_every_node_and_ends_with_its_client() {
     // At least one of the two scripts runs on a node other than the one its client is connected to.
     for entry in 0..2 {
         let mut client = cluster.client(entry);
-        // The PING cannot begin, and must not keep the node from noticing the disconnect.
+        // The PING stays queued behind the script, and must not keep the node from noticing the disconnect.
         let requests = [encode(&[b"EVAL", ENDLESS.as_bytes(), b"1", b"k"]), encode(&[b"PING"])].concat();
         client.send_raw(&requests).unwrap();
         eventually_equals("the script is running", &Some(sha1hex(ENDLESS.as_bytes())), || {

@@ -130,7 +130,7 @@ fn deleted_and_expired_keys_are_purged_from_every_disk_and_can_be_written_again(
 
 #[test]
 fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
-    // Two of four nodes go down, so no majority can expire them.
+    // Two of four nodes go down, so the other two are not a majority and cannot expire them.
     let mut cluster = Cluster::start_with(4, FLAGS);
     let mut client = cluster.client(0);
     set_all(&mut client, 0..400);
@@ -158,7 +158,7 @@ fn a_down_node_blocks_tombstone_gc_and_resurrects_no_key() {
     }
     cluster.wait_until_ready();
     let deadline = Instant::now() + PURGE_TIMEOUT;
-    // Each key is on three of the four.
+    // Each key is on three of the four nodes.
     while (0..4).map(|index| purged(&cluster, index)).sum::<u64>() < 300 * 3 {
         assert!(Instant::now() < deadline, "{:#}", status(&cluster, 2));
         std::thread::sleep(Duration::from_millis(200));

@@ -116,7 +116,7 @@ fn a_transaction_invalidates_its_keys_before_its_reply_on_any_primary() {
     }
 }
 
-/// rueidis reads this way.
+/// The Go client rueidis fills its cache by reading inside transactions.
 #[test]
 fn keys_read_by_transactions_and_scripts_are_tracked() {
     let cluster = Cluster::start(3);

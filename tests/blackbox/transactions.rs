@@ -17,7 +17,8 @@ fn sum(client: &mut Client, accounts: usize) -> i64 {
     values.into_iter().map(|value| value.text().parse::<i64>().unwrap()).sum()
 }
 
-/// When each stored row caused a scan of all keys, this blocked a worker for minutes.
+/// Regression test: each stored row used to cause a scan of all the transaction's keys, which blocked a
+/// worker for minutes.
 #[test]
 fn a_transaction_on_very_many_keys_completes() {
     const KEYS: usize = 150_000;
@@ -118,8 +119,8 @@ fn a_script_takes_two_round_trips_regardless_of_its_commands() {
         (0..RUNS).for_each(|_| run(&mut client));
         served(&cluster) - before
     });
-    // Each other replica receives three messages: prepare, commit and unlock. A client connected to another
-    // node costs one more.
+    // Each other replica receives three messages: prepare, commit and unlock. Forwarding the script from the
+    // client's node to the primary takes one more.
     let min_cost = costs.min().unwrap();
     assert!(min_cost <= 7 * RUNS, "{min_cost} messages for {RUNS} scripts");
 }
@@ -322,8 +323,8 @@ fn commands_pipelined_after_a_transaction_do_not_affect_its_connection_state() {
     assert!(client.run("CLIENT INFO").text().contains(" db=2 "));
 }
 
-/// A transaction that writes a number must be prepared by that key's primary, which a quorum read may not
-/// reach.
+/// If a transaction writes a numeric value, the key's primary must take part in the prepare phase. The
+/// preceding quorum read may not have included that primary, which can therefore still be stale.
 #[test]
 fn a_transaction_repairs_a_primary_that_has_missed_a_write() {
     let mut cluster = Cluster::start_with(3, &["--repair-interval", "0", "--hint-replay-rate", "1"]);

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use crate::support::client::encode;
 use crate::support::{Client, Cluster, Reply};
 
-/// One request, or several in a pipeline, for each path that a write can take. `@` stands for a key; the list `@:full` has elements.
+/// One request, or several in a pipeline, for each path that a write can take. `@` stands for a key; the list
+/// `@:full` has elements.
 const WRITES: &[&[&str]] = &[
     &["SET @ v"],
     &["SETEX @ 100 v"],
@@ -37,7 +38,7 @@ fn assert_wait_count(client: &mut Client, wait: &str, count: i64, after: &str) {
     assert_eq!(client.run(wait), Reply::Integer(count), "{wait} after {after}");
 }
 
-/// The nodes that own `key`, the primary first.
+/// The indices of the nodes that are replicas of `key`, the primary first.
 fn owners(cluster: &Cluster, client: &mut Client, key: &str) -> Vec<usize> {
     let replicas = client.run(&format!("GYRE REPLICAS {key}")).field("replicas").unwrap().clone().array();
     let index = |replica: &Reply| {
@@ -99,7 +100,8 @@ fn a_healthy_cluster_reaches_all_replicas_after_many_contended_writes() {
         for number in 0..6 {
             let mut client = cluster.client(number % 3);
             scope.spawn(move || {
-                // Overlapping transactions with different first keys are grouped, retried and routed to one node.
+                // Overlapping transactions with different first keys are grouped, retried and routed to one
+                // node.
                 let transaction = format!("MSET k{number} v k{} v shared v", (number + 1) % 6);
                 for _ in 0..50 {
                     write(&mut client, &[&transaction, "INCR n", "INCR n", "SADD set m", "SREM set m"], "");

@@ -62,8 +62,8 @@ fn flipped_bits_are_repaired_from_other_replicas_while_the_node_runs() {
     cluster.nodes[2].kill();
     cluster.nodes[2].restart();
     cluster.wait_until_ready();
-    // Corrupt the file while the node is down. A running node counts its keys, which caches the blocks and
-    // would hide the corruption.
+    // Corrupt the file while the node is down. A running node counts its keys in the background, which caches
+    // the blocks and would hide the corruption.
     cluster.nodes[2].kill();
     flip_bits(&largest_sst_file(&cluster.nodes[2].store_dir()), &[10, 40, 70]);
     cluster.nodes[2].restart();

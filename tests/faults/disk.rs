@@ -189,7 +189,8 @@ fn deleting_keys_frees_disk_space() {
 #[test]
 fn other_nodes_accept_the_writes_of_a_node_with_a_full_disk() {
     let disk = RefCell::new(None);
-    // Hints are replayed only once no request from their time can still be in flight.
+    // A hint is replayed only after all requests that were in flight at its creation have timed out, so keep
+    // the timeout short.
     let flags = [&FLAGS[..], &["--request-timeout-ms", "5000"]].concat();
     let mut cluster = Cluster::start_with_builder(3, &flags, |index, dir, name| {
         let node = Node::new(dir, name);

@@ -57,7 +57,8 @@ fn is_done(cluster: &Cluster) -> bool {
 
 fn wait_done(cluster: &Cluster) -> Duration {
     let started = Instant::now();
-    // Repair marks are polled every few seconds, so the state must persist to count as done.
+    // Nodes look for slots that are marked for repair only every few seconds, so anti-entropy must stay idle
+    // for longer than that.
     let mut done_since: Option<Instant> = None;
     while done_since.is_none_or(|since| since.elapsed() < Duration::from_secs(7)) {
         assert!(started.elapsed() < TIME_MAX, "anti-entropy has not finished: {:?}", status(cluster, 0));

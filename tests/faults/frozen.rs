@@ -35,10 +35,11 @@ fn a_frozen_node_delays_clients_of_other_nodes_by_about_a_second() {
         cluster.wait_until_ready();
         progress.wait_for(OPERATIONS_PER_STEP);
     });
-    verify_and_report("SIGSTOP, clients of the others", &mut cluster, groups).assert_low_latency(&served);
+    verify_and_report("SIGSTOP, other nodes' clients", &mut cluster, groups).assert_low_latency(&served);
 }
 
-/// No request was sent since the node froze. Failure detection must not depend on the first command failing.
+/// No request has been sent since the node froze. Failure detection must not depend on the first command
+/// failing.
 #[test]
 fn a_node_that_froze_while_idle_causes_no_failed_command() {
     let cluster = Cluster::start_with(3, FLAGS);

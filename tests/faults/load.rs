@@ -168,8 +168,8 @@ enum Attempt {
     Rejected,
     /// The coordinator timed out. Any row that it wrote has a version from before the timeout.
     TimedOut,
-    /// The outcome is unknown, and a frozen node may still execute the request. `sent` is whether the request
-    /// was sent.
+    /// The connection failed or no reply arrived. If the request was `sent`, its outcome is unknown, and a
+    /// frozen node may still execute it.
     Lost {
         sent: bool,
     },
@@ -299,8 +299,8 @@ impl<'a> LoadClient<'a> {
     }
 
     /// Retries `line` on successive nodes until it succeeds or [`OPERATION_TIME_MAX`] elapses. Returns
-    /// whether it succeeded. The callback runs after every attempt, and returns whether the reply is valid for
-    /// the command.
+    /// whether it succeeded. `on_attempt` runs after every attempt, and returns whether the reply is valid
+    /// for the command.
     fn run_with_retries(
         &mut self,
         line: &str,

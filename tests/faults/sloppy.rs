@@ -17,7 +17,8 @@ const OPERATIONS_PER_STEP: u64 = 60;
 const OPERATIONS_DURING_PARTITION: u64 = 300;
 /// The minimum duration of the partition.
 const PARTITION_TIME_MIN: Duration = Duration::from_secs(8);
-/// For this long after its start, a node executes no read-modify-write on fallbacks: see `docs/consistency.md`.
+/// For this long after its start, a node executes no read-modify-write on fallbacks: see
+/// `docs/consistency.md`.
 const STARTUP_TIME: Duration = Duration::from_secs(3);
 
 #[test]

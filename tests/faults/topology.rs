@@ -14,8 +14,8 @@ use crate::support::{Client, Cluster, Node, Reply, eventually_within};
 const OPERATIONS_PER_STEP: u64 = 60;
 /// Clients per group.
 const CLIENTS: usize = 3;
-/// A transition waits a few seconds before it starts, has two steps, and may wait half a minute before fences
-/// are forced.
+/// The timeout for a ring transition. It starts after a few seconds and has two steps. Each step may wait
+/// half a minute for unresponsive nodes before it proceeds without them.
 const TRANSITION_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// The current transition step and the number of ring owners, according to node `index`.
@@ -28,7 +28,7 @@ fn ring(cluster: &Cluster, index: usize) -> (String, usize) {
         let state = node.field("state").cloned().map(Reply::text).unwrap_or_default();
         state == "active" || state == "leaving"
     };
-    let step = if is_changing && step == "none" { "soon".into() } else { step };
+    let step = if is_changing && step == "none" { "pending".into() } else { step };
     (step, nodes.iter().filter(is_owner).count())
 }
 

@@ -61,7 +61,7 @@ pub(crate) fn pending_hints(cluster: &Cluster) -> i64 {
     cluster.clients().iter_mut().map(|client| keys_in(&client.run("GYRE HINTS"))).sum()
 }
 
-/// The sum of all fields `keys` anywhere in `reply`.
+/// The sum of all fields named `keys`, at any depth of `reply`.
 fn keys_in(reply: &Reply) -> i64 {
     let Reply::Array(items) = reply else { return 0 };
     let own = match reply.field("keys") {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An executable model of the compare-and-set protocol for read-modify-writes (RMWs). See docs/decisions/serial-changes.md.
+"""An executable model of the compare-and-set protocol for read-modify-writes (RMWs). See docs/decisions/compare-and-set.md.
 
 It models one key on three replicas, with blind SETs, reads, and APPENDs for which any node may act as primary. Random histories have
 arbitrary message order, clock skew, lost messages, and node restarts, which keep rows but lose locks and marks. Each history is checked for

@@ -11,7 +11,7 @@ const PAGE: &str = include_str!("../../docs/siblings.md");
 /// and the example states which write is newer.
 const COMMAND_GAP: Duration = Duration::from_millis(5);
 
-/// The node to which a command of the example is sent.
+/// The side of the partition to which a command of the example is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// Any node, while there is no partition.

@@ -89,7 +89,8 @@ pub(crate) struct TlsClient {
 }
 
 impl TlsClient {
-    /// Connects to the local `port` as a client that trusts `authority` and presents the given certificate, if any.
+    /// Connects to the local `port` as a client that trusts `authority` and presents the given certificate,
+    /// if any.
     pub(crate) fn connect(
         port: u16,
         authority: &CertificateAuthority,

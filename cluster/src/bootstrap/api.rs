@@ -98,8 +98,8 @@ pub enum BootstrapEffect {
     },
     /// The node now belongs to this cluster: persist all fields durably, then act on them.
     ///
-    /// This is the state machine's final decision. From now on [`handle_fresh_node`](super::handle_fresh_node) handles messages from
-    /// fresh nodes.
+    /// This is the state machine's final decision. From now on
+    /// [`handle_fresh_node`](super::handle_fresh_node) handles messages from fresh nodes.
     Join {
         topology: Topology,
         /// The node's incarnation: the one in its options, or a higher one.
@@ -136,7 +136,7 @@ pub enum WaitReason {
     /// The seeds will form the cluster among themselves, and then invite or admit this node.
     #[error("waiting for the seeds to form the cluster")]
     Invitation,
-    /// Another node is the proposer.
+    /// Another node is expected to propose the cluster.
     #[error("waiting for node {from:?} to propose the cluster")]
     Proposal {
         /// The expected proposer.

@@ -1,8 +1,9 @@
 //! Bootstrap messages and their encoding.
 //!
 //! ```text
-//! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | ended: u64
-//!                        seeds: u16 × { address | option of node: u64 } | known: u16 × { node: u64 | address }
+//! type: u8 | 1 STATUS    member | seq: u64 | replication factor: u8 | aborted attempts: u64
+//!                        seeds: u16 × { address | option of node: u64 }
+//!                        reachable: u16 × { node: u64 | address }
 //!          | 2 PROPOSE   ballot | address | replication factor: u8
 //!          | 3 ACCEPT    ballot
 //!          | 4 BUSY      ballot | holder: u64

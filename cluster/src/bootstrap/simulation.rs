@@ -17,7 +17,7 @@ const WORLDS: u64 = 300;
 const FAULTS_UNTIL_MS: u64 = 25_000;
 const END_MS: u64 = 60_000;
 const TICK_MS: u64 = 100;
-/// The settle time of a fault-free world.
+/// The value of [`BootstrapOptions::settle_ms`] in a fault-free world.
 pub(super) const SETTLE_MS: u64 = 500;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ pub(super) struct World {
     delay_ms: u64,
     crash_percent: u64,
     settle_ms: u64,
-    /// Whether processes other than the lowest ID of their core also propose.
+    /// Whether a process may propose even if it does not have the lowest ID in its core.
     has_competing_proposers: bool,
     /// Maximum downtime of a crashed process.
     pause_ms: u64,

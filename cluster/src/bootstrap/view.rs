@@ -51,7 +51,7 @@ impl View {
         }
     }
 
-    /// Drops the nodes that have been silent for [`FORGET_MS`].
+    /// Drops the nodes that have been silent for [`STATUS_RETENTION_MS`].
     pub(super) fn drop_stale(&mut self, now: MonoMicros) {
         self.received.retain(|_, received| now.micros_since(received.at) < FORGET_MS * 1_000);
     }

@@ -40,8 +40,8 @@
 //!
 //! If a majority's wall clocks were wrong, all nodes have issued timestamps from the wrong time. When those
 //! clocks are set back, most members' hybrid logical clocks (HLCs) remain ahead of the cluster time.
-//! [`ClockVerdict::majority_hlc`] reports the HLC that a majority has reached, so that nodes do not reject each
-//! other's messages for drift.
+//! [`ClockVerdict::majority_hlc`] reports the HLC that a majority has reached, so that nodes do not reject
+//! each other's messages for drift.
 
 use std::collections::BTreeMap;
 

@@ -32,7 +32,7 @@ use crate::transition::{Obstacle, REPLACE_AFTER_DEFAULT, STREAMING_RATE_DEFAULT,
 pub struct ControlOptions {
     /// This node.
     pub node: NodeId,
-    /// The actor id for this process's counter cells. It changes on every start.
+    /// The actor ID for this process's counter cells. It changes on every start.
     pub actor: Actor,
     /// Random seed for peer selection.
     pub random_seed: u64,
@@ -51,7 +51,8 @@ pub struct ControlSettings {
     /// The grace period: the minimum age of a tombstone before tombstone GC, and how long a member must be
     /// down before it expires. A value greater than the time since 1970 disables both.
     pub grace: Duration,
-    /// How long a node may be down before hints are no longer stored for it. Capped at half of `grace`.
+    /// How long a node may be down before hints are no longer stored for it. Capped at half of
+    /// `tombstone_grace`.
     pub hint_window: Duration,
     /// Hint replay rate, in keys per second.
     pub hint_rate: u32,
@@ -158,7 +159,8 @@ pub enum ControlInput {
     },
     /// [`ControlEffect::Evict`] has completed and deleted `keys` keys.
     Evicted { keys: u64 },
-    /// Every coordinator has applied [`ControlEffect::Fence`], and all writes accepted before the fence are stored.
+    /// Every coordinator has applied [`ControlEffect::Fence`], and all writes accepted before the fence are
+    /// stored.
     Fenced {
         /// The epoch.
         epoch: u64,
@@ -183,7 +185,8 @@ pub enum ControlEffect {
     /// Have a coordinator [replay](crate::coordinator::Coordinator::replay) the record of the hinted key.
     /// Completes with [`ControlInput::Replayed`].
     Replay { target: NodeId, hint: Hint },
-    /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key whose collection has expired.
+    /// Have a coordinator [delete](crate::coordinator::Coordinator::delete_if_expired) a key whose collection
+    /// has expired.
     DeleteExpired { db: u8, key: Vec<u8> },
     /// Have a coordinator [evict](crate::coordinator::Coordinator::evict) these keys. Completes with
     /// [`ControlInput::Evicted`].
@@ -214,7 +217,8 @@ pub enum ControlEffect {
     /// Exit with this message: the problem needs an operator.
     Exit(String),
     /// Have every coordinator [reject](crate::coordinator::Coordinator::fence) requests from earlier epochs.
-    /// Completes with [`ControlInput::Fenced`] once all of them do and the writes accepted earlier are stored.
+    /// Completes with [`ControlInput::Fenced`] once all of them do and the writes accepted earlier are
+    /// stored.
     Fence {
         /// The epoch.
         epoch: u64,
@@ -292,7 +296,7 @@ pub struct ControlStatus {
     pub clock: ClockVerdict,
     /// The skew of each peer's wall clock at that comparison.
     pub skews: Vec<Skew>,
-    /// The gossip state of the other members after the last round, sorted by id.
+    /// The gossip state of the other members after the last round, sorted by ID.
     pub peers: Vec<PeerView>,
     /// How long this node has observed each down member to be down.
     pub downtimes: BTreeMap<NodeId, Duration>,

@@ -21,7 +21,7 @@ const META_PROMISE: &str = "forming-promise";
 /// A change in the state of the connection to a seed.
 #[derive(Clone, Debug)]
 pub enum SeedEvent {
-    /// The link is open; holds the seed's node id.
+    /// The link is open; holds the seed's node ID.
     Linked(NodeId),
     /// The link has closed.
     Lost,

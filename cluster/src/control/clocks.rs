@@ -1,5 +1,5 @@
-//! Clock synchronization: polls the peers' clocks and applies the offset that [`ClockAgreement`] computes from
-//! their replies.
+//! Clock synchronization: polls the peers' clocks and applies the offset that [`ClockAgreement`] computes
+//! from their replies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -21,11 +21,12 @@ use crate::wire::Malformed;
 
 /// Interval between checks of member liveness and of whether tombstone GC can run.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The retention floor is recomputed this many times per grace period, but at most once per `FLOOR_INTERVAL_MIN`.
+/// The retention floor is recomputed this many times per grace period, but at most once per
+/// `FLOOR_INTERVAL_MIN`.
 const FLOOR_UPDATES_PER_GRACE: u32 = 24;
 const FLOOR_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// Orphaned rows that no hint or mark refers to are deleted once they are older than the grace period divided
-/// by this.
+/// Orphaned rows (rows of slots that this node does not own) that no hint or repair mark refers to are
+/// deleted once they are older than the grace period divided by this.
 const ORPHAN_AGE_DIVISOR: u32 = 2;
 /// Minimum interval between log messages about a change in the nodes that block tombstone GC.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -163,8 +164,8 @@ impl Control {
         Some(self.retention_floor).filter(|retention_floor| *retention_floor > Hlc::ZERO)
     }
 
-    /// Whether tombstone GC can run: data can be as old as the grace period, the cluster exists, the clock
-    /// has settled, and the store has not failed.
+    /// Whether tombstone GC can run: the grace period is shorter than the time since 1970, the cluster
+    /// exists, the clock has settled, and the store has not failed.
     fn can_run_gc(&self, context: &ControlContext) -> bool {
         let can_be_old = context.now.wall.0 > millis(context.settings.grace);
         can_be_old && self.topology.is_some() && self.clock.is_trusted() && self.store.poisoned().is_none()

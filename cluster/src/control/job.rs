@@ -15,20 +15,20 @@ use crate::ring::Ring;
 use crate::sweep::SweepRequest;
 use crate::tombstone_gc::retention::{self, RowHolder};
 
-/// Metadata record of the verified times of anti-entropy.
+/// Metadata record of anti-entropy's verified times: when each slot was last known to be in sync.
 pub(super) const META_VERIFIED: &str = "verified";
 /// Metadata record of this node's Paxos vote.
 pub(super) const META_VOTE: &str = "vote";
 /// Metadata record of how long members have been down.
 pub(super) const META_DOWNTIMES: &str = "absences";
 
-/// A storage operation. The shell runs it on a thread that may block, and passes the result of [`StorageJob::run`]
-/// back as an input.
+/// A storage operation. The shell runs it on a thread that may block, and passes the result of
+/// [`StorageJob::run`] back as an input.
 #[derive(Debug)]
 pub enum StorageJob {
     /// A step of the expiry sweeper.
     Sweep(SweepRequest),
-    /// A step of eviction.
+    /// A step of eviction: measure and sample a page of keys.
     Measure(MeasureRequest),
     ReadHints {
         target: NodeId,
@@ -69,7 +69,7 @@ pub enum StorageJob {
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
     /// A step of tombstone GC.
     Purge {
-        /// The slots, each with the position prefix at which to resume.
+        /// The slots, each with the ring position at which to resume.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
         keys: usize,
@@ -78,7 +78,7 @@ pub enum StorageJob {
     ComputeRetentionFloor {
         /// The replicas of each slot.
         ring: Arc<Ring>,
-        /// This node.
+        /// This node and its current actor.
         holder: RowHolder,
         /// This node's hybrid logical clock.
         clock: Hlc,
@@ -129,7 +129,7 @@ pub enum JobResult {
     Purged(Result<Vec<PurgeStep>, StorageError>),
     /// Result of [`StorageJob::ComputeRetentionFloor`]: the retention floor.
     RetentionFloor(Result<Hlc, StorageError>),
-    /// Result of [`StorageJob::Count`]: whether any key counts were stale.
+    /// Result of [`StorageJob::CountKeys`]: whether any key counts were stale.
     Counted(Result<bool, StorageError>),
     /// Result of [`StorageJob::Salvage`]: the slots that may have lost rows.
     Salvaged(Result<SlotSet, StorageError>),

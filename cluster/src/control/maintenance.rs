@@ -17,10 +17,10 @@ const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(600);
 const STEP_KEYS: usize = 4_096;
 /// Pause after a step, as a multiple of its duration, while there are no writes.
 const PAUSE_FACTOR: u32 = 1;
-/// The pause under writes, while the row cache is still learning which keys exist.
+/// The pause factor during writes, while the row cache's key filter is still being built.
 const PAUSE_FACTOR_WARMUP: u32 = 4;
-/// The pause under writes once all keys are known. It is long because most new counts soon become stale
-/// again.
+/// The pause factor during writes once the key filter is complete. It is large because most new counts soon
+/// become stale again.
 const PAUSE_FACTOR_BUSY: u32 = 49;
 /// Delay before the next step if no count was stale, or if the step failed.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -35,14 +35,14 @@ pub(super) struct Maintenance {
 }
 
 impl Control {
-    /// Counts keys. After a start it counts all of them, which also teaches the row cache which keys exist.
+    /// Counts keys. After a start it counts all of them, which also builds the row cache's key filter.
     /// Later it only refreshes stale counts ([`gyre_storage::Store::recount_step`]).
     pub(super) fn count_keys(context: &ControlContext, effects: &mut Vec<ControlEffect>) -> MonoMicros {
         effects.push(ControlEffect::Job(StorageJob::Count { now: context.now.wall, keys: STEP_KEYS }));
         NEVER
     }
 
-    /// Handles a counting step that ran for `elapsed`. `has_elements` is `Ok(false)` if no count was stale.
+    /// Handles a counting step that ran for `elapsed`. `has_more` is `Ok(false)` if no count was stale.
     pub(super) fn on_keys_counted(
         &mut self,
         context: &ControlContext,
@@ -77,7 +77,7 @@ impl Control {
         NEVER
     }
 
-    /// Handles the result of salvage. `lost` holds the slots that may have lost rows.
+    /// Handles the result of salvage. `lost_slots` holds the slots that may have lost rows.
     pub(super) fn on_salvaged(
         &mut self,
         context: &ControlContext,

@@ -1,15 +1,15 @@
 //! The control plane of a node: all background tasks, driven by one state machine.
 //!
-//! Each task has its own pure core: bootstrap ([`crate::bootstrap`]), clock synchronization ([`crate::clock`]),
-//! failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
+//! Each task has its own pure core: bootstrap ([`crate::bootstrap`]), clock synchronization
+//! ([`crate::clock`]), failure detection ([`crate::gossip`]), hinted handoff ([`crate::hints`]), anti-entropy
 //! ([`crate::repair`]), the expiry sweeper ([`crate::sweep`]), eviction ([`crate::evict`]), and tombstone GC
-//! with member expiry ([`crate::tombstone_gc`]). This module gives all of them the same view of the membership, the
-//! peers and the time.
+//! with member expiry ([`crate::tombstone_gc`]). This module gives all of them the same view of the
+//! membership, the peers and the time.
 //!
-//! The shell passes one [`ControlInput`] at a time to [`Control::step`] and performs the resulting [`ControlEffect`]s. An
-//! operation that may block on disk I/O is a [`StorageJob`], whose result returns as an input.
-//! [`Control::next_deadline`] says when the next tick is due, and [`Control::status`] reports the state. The
-//! server and the simulation run the same core.
+//! The shell passes one [`ControlInput`] at a time to [`Control::step`] and performs the resulting
+//! [`ControlEffect`]s. An operation that may block on disk I/O is a [`StorageJob`], whose result returns as
+//! an input. [`Control::next_deadline`] says when the next tick is due, and [`Control::status`] reports the
+//! state. The server and the simulation run the same core.
 //!
 //! To add a task, write its core in a new module, add a [`Task`], and add a function here that advances the
 //! core and returns its next deadline.

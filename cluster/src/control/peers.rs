@@ -14,7 +14,7 @@ use crate::node::NodeId;
 use crate::time::MonoMicros;
 use crate::wire::Malformed;
 
-/// Another node.
+/// This node's view of a peer's availability.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Peer {
     is_linked: bool,
@@ -29,8 +29,8 @@ impl Control {
         self.peers.get(&peer).is_some_and(|peer| peer.is_linked && !peer.is_down && !peer.is_full)
     }
 
-    /// The slot's primary: its first available replica. The primary alone acts on conditions that every
-    /// replica detects.
+    /// The slot's primary: its first available replica. Only the primary performs work that every replica
+    /// would otherwise duplicate, such as evicting keys or deleting expired collections.
     pub(super) fn primary_of(&self, slot: Slot) -> Option<NodeId> {
         self.ring.replicas(slot).iter().copied().find(|&id| id == self.options.node || self.is_available(id))
     }
@@ -63,8 +63,9 @@ impl Control {
         if is_linked {
             // Compare clocks first: the peer might reject later messages if this node's clock is wrong.
             effects.push(clock_probe(context, peer));
-            // The peer may still have this node marked down from its shutdown. It must not wait for a gossip round,
-            // because a rolling restart proceeds to the next node as soon as this one is connected.
+            // The peer may still have this node marked down from its shutdown. Correct that without waiting
+            // for a gossip round, because a rolling restart proceeds to the next node as soon as this one is
+            // connected.
             let state = self.gossip.iter().map(|gossip| gossip.push_state(peer)).collect();
             self.apply_gossip_effects(context, state, effects);
         }

@@ -1,4 +1,5 @@
-//! Ring transitions: drives [`Transition`](crate::transition::Transition), and has the owners agree on each step by [Paxos](crate::paxos).
+//! Ring transitions: drives [`Transition`](crate::transition::Transition), and has the owners agree on each
+//! step by [Paxos](crate::paxos).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -26,7 +26,7 @@ pub(super) enum Task {
     Sweep,
     Evict,
     TombstoneGc,
-    /// Computes the retention floor: the age of the oldest data that this node holds for other nodes.
+    /// Computes the retention floor: the timestamp of the oldest data that this node holds for other nodes.
     RetentionFloor,
     MemberExpiry,
     /// Key counting.

@@ -22,7 +22,7 @@ use crate::tracking::WriteNotifications;
 /// Number of polls per staleness bound.
 const POLLS_PER_BOUND: u32 = 20;
 
-/// See the [module](self).
+/// State of the polling for changed keys. See the [module](self).
 #[derive(Debug, Default)]
 pub(super) struct Tracking {
     is_on: bool,

@@ -220,6 +220,7 @@ enum Phase {
 enum OwnedBody {
     String(Bytes, Option<StringEncoding>),
     Siblings(Version, Bytes),
+    /// A tombstone or a counter, which borrows no bytes.
     Fixed(Body<'static>),
 }
 

@@ -31,8 +31,8 @@ pub struct CoordinatorConfig {
     pub node: NodeId,
     /// The index of the worker that owns this coordinator.
     pub worker: u16,
-    /// Differs after every start, so that a receipt of an earlier process matches no ledger entry. The default is `actor`, which
-    /// suffices if that is new after every start.
+    /// Identifies this process. It differs after every start, so that a receipt of an earlier process matches
+    /// no ledger entry. Defaults to the actor ID, which suffices if every start gets a new one.
     pub process: u64,
     /// The actor of this node's counter and sibling cells. It must change after every start that may have
     /// lost rows (an unclean stop without `appendfsync always`, a lost disk): otherwise a newer row of the
@@ -41,7 +41,8 @@ pub struct CoordinatorConfig {
     pub actor: Actor,
     /// The writer ID under which this node pushes list elements, shared by all its workers. It changes after
     /// every start, and after every RMW that may be stored on other replicas but not locally, because a [trim
-    /// watermark](gyre_storage::Elements::list_watermark_after_pop) asserts that all elements with this ID have been seen.
+    /// watermark](gyre_storage::Elements::list_watermark_after_pop) asserts that all elements with this ID
+    /// have been seen.
     pub writer_id: Arc<AtomicU64>,
     /// How often the set of live peers has changed, shared by all workers of the node.
     pub liveness_changes: Arc<AtomicU64>,
@@ -67,7 +68,7 @@ pub struct CoordinatorConfig {
 }
 
 impl CoordinatorConfig {
-    /// The default settings of `node` with counter cells of `actor`.
+    /// The default settings for `node`, which writes its cells as `actor`.
     #[must_use]
     pub fn new(node: NodeId, actor: u64) -> CoordinatorConfig {
         CoordinatorConfig {
@@ -97,7 +98,7 @@ pub(crate) struct Environment {
     pub(crate) epoch: u64,
     /// Peer requests routed by an earlier epoch than this are rejected.
     pub(crate) fence: u64,
-    /// The previous ring, by which peers may route requests until it is fenced ([`super::fence`]).
+    /// The previous ring. Peers may route requests by it until its epoch is fenced.
     pub(crate) former_ring: Option<Arc<Ring>>,
     /// The state of the local store. A failed store counts toward no quorum, and fallbacks replace it.
     pub(crate) store: StoreHealth,
@@ -109,11 +110,12 @@ pub(crate) struct Environment {
     /// The last RMW that waits for each key's lock, by key hash. Later RMWs may [join](super::rmw) its
     /// group.
     pub(crate) open_groups: HashTable<(u64, OpId)>,
-    /// Members of finished groups whose outcomes have yet to be delivered.
+    /// The undelivered outcomes of RMWs whose group commit has finished.
     pub(crate) group_outcomes: Vec<(OpId, Outcome)>,
 }
 
-/// The minimum delay of a hedged read, which allows for the duration of event-loop iterations.
+/// The minimum delay of a hedged read, which allows for the time that a reply waits for the next event-loop
+/// iteration.
 const HEDGE_DELAY_US_MIN: u64 = 2_000;
 /// The maximum delay of a hedged read: a node that takes this long is stuck.
 const HEDGE_DELAY_US_MAX: u64 = 500_000;
@@ -161,10 +163,12 @@ impl Environment {
         gyre_collections::actor(base_id, rank.unwrap_or(usize::MAX))
     }
 
-    /// Zero while a majority of the replicas of `slot` is alive, and otherwise a number that differs in every outage.
+    /// A salt for the writer ID: zero while a majority of the replicas of `slot` is alive, and otherwise a
+    /// number that differs in every outage.
     ///
-    /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes of this node.
-    /// Under the same writer ID, an increment would overwrite their sum, and a trim watermark would remove their elements.
+    /// Without that majority, a record comes from fallbacks or from a minority, and may lack earlier writes
+    /// of this node. Under the same writer ID, an increment would overwrite their sum, and a trim watermark
+    /// would remove their elements.
     fn outage_salt(&self, slot: Slot) -> u64 {
         if self.peers.are_all_writable || self.replicas_of(slot).has_live_majority() {
             return 0;
@@ -185,14 +189,15 @@ impl Environment {
         Version { hlc: self.clock.stamp_at(now), node: self.config.node.0 }
     }
 
-    /// The request timestamp of an operation that starts now, which precedes every version assigned to it.
-    /// Until the clock may assign versions, the result is a time far in the past.
+    /// The request timestamp of an operation that starts now. It precedes every version that the operation
+    /// assigns. Until the clock has been checked against the peers, the result is a time far in the past.
     pub(crate) fn request_timestamp(&self, now: Now) -> Hlc {
         if self.clock.is_trusted() { self.stamp(now).hlc } else { self.clock.now() }
     }
 
-    /// A version that stays ahead of other nodes' new versions for about `margin`, the time that the row needs
-    /// to arrive. A clock that is already too far ahead of the wall clock is not advanced further.
+    /// A version that stays newer than those that other nodes assign for about `margin`, the time that its
+    /// row needs to reach them. A clock that is already too far ahead of the wall clock is not advanced
+    /// further.
     pub(crate) fn stamp_ahead(&self, now: Now, margin: Duration) -> Version {
         let margin_ms = u64::try_from(margin.as_millis()).unwrap_or(u64::MAX).saturating_add(1);
         if self.clock.ahead_ms(now.wall).saturating_add(margin_ms) <= self.clock.drift_ms_max() / 4 {

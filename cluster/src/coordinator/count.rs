@@ -32,7 +32,7 @@ pub(crate) struct CountOp {
     /// Outstanding requests: node, round and slots. A node may get a further request for the slots of a node
     /// that failed.
     outstanding: Vec<(NodeId, u8, SlotSet)>,
-    /// The round of the latest request.
+    /// The round of the latest request. Each request has its own, by which its reply is recognized.
     round: u8,
     /// The nodes that failed to report counts.
     failed: Vec<NodeId>,

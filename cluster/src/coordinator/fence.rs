@@ -1,9 +1,9 @@
-//! Epoch fencing: rejects requests that were routed by an outdated ring plan ([`crate::transition`]).
+//! Epoch fencing: rejects requests that were routed by an outdated ring ([`crate::transition`]).
 //!
 //! When routing changes, operations in flight keep their replicas. Once all of them have ended, this worker
-//! is *routed* by the new epoch. It announces that to its peers on the links that carry its requests, so
-//! individual requests need no epoch field. Once a fence is in place, this worker rejects the requests of
-//! every worker that has not announced the fence's epoch.
+//! routes all of its requests by the new epoch. It announces that to its peers on the links that carry its
+//! requests, so individual requests need no epoch field. Once a fence is in place, this worker rejects the
+//! requests of every worker that has not announced the fence's epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(crate) struct Routing {
     /// Every operation in flight began in this epoch or a later one.
     routed_epoch: u64,
-    /// The number of the last operation that began before the current epoch.
+    /// The generation of the last operation that began before the current epoch.
     last_old_operation: u32,
     /// The peers to which `routed_epoch` has yet to be announced, and the time of the next attempt.
     unannounced: Vec<NodeId>,
@@ -33,7 +33,7 @@ pub(crate) struct Routing {
 }
 
 impl Coordinator {
-    /// Resumes at `epoch` after a restart: routes by its plan, and restores the fence against earlier epochs
+    /// Resumes at `epoch` after a restart: routes by its ring, and restores the fence against earlier epochs
     /// that the previous process may have set. Must be called before any link is up.
     pub fn resume_at_epoch(&mut self, epoch: u64) {
         // No epoch precedes the first, so there is nothing to fence.
@@ -41,8 +41,8 @@ impl Coordinator {
         self.routing = Routing { routed_epoch: epoch, ..Routing::default() };
     }
 
-    /// Installs a new ring, whose routing has applied since the epoch `routed_since`. Operations in flight
-    /// keep their replicas.
+    /// Installs a new ring, which has been in use for routing since the epoch `routed_since`. Operations in
+    /// flight keep their replicas.
     pub fn set_ring(&mut self, ring: Arc<Ring>, routed_since: u64) {
         let former = std::mem::replace(&mut self.env.ring, ring);
         self.env.update_live();
@@ -76,7 +76,7 @@ impl Coordinator {
         self.routing.announced.retain(|&(known_link, _)| known_link != link);
     }
 
-    /// Records that the worker at the other end of `link` is routed by `epoch`.
+    /// Records that the worker at the other end of `link` routes its requests by `epoch`.
     pub(super) fn record_peer_epoch(&mut self, link: LinkId, epoch: u64) {
         let announced = &mut self.routing.announced;
         match announced.binary_search_by_key(&link, |&(known_link, _)| known_link) {
@@ -133,7 +133,7 @@ impl Coordinator {
         *fence > 0 && announced().is_none_or(|(_, announced)| announced < fence)
     }
 
-    /// Rejects a request that was routed by an outdated plan.
+    /// Rejects a request that was routed by an outdated ring.
     pub(super) fn reject_fenced(&mut self, shell: &mut dyn Shell, link: LinkId, message: &Message<'_>) {
         self.env.statistics.fenced_requests += 1;
         if let Some(request) = message.request_id().filter(|request| *request != RequestId::NONE) {

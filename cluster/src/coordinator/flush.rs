@@ -7,9 +7,9 @@
 //!    members have stored it, which guarantees the consistency level in every preference list. This node must
 //!    be among them, because it serves the client's next command.
 //!
-//! The second phase starts only if the same number of clocks were read. Every write that was acknowledged at
-//! that level then has a replica whose clock was read. Members that are down learn the flush version from the
-//! topology document.
+//! The second phase starts only if the clocks of that many members were read. Every write that was
+//! acknowledged at that level then has a replica whose clock was read. Members that are down learn the flush
+//! version from the topology document.
 
 use gyre_storage::Version;
 
@@ -76,8 +76,8 @@ pub(crate) struct FlushOp {
 }
 
 impl FlushOp {
-    /// How many replicas of every slot have the flush version, assuming that all members without it share a
-    /// slot. `None` before it is sent.
+    /// How many replicas of every slot have the flush version, in the worst case that all members without it
+    /// replicate the same slot. `None` before it is sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         let missing = self.members.len() - self.count(MemberProgress::Done);
         (self.round == FLUSHING).then(|| self.replicas.saturating_sub(missing))
@@ -91,8 +91,8 @@ impl FlushOp {
             }
             let alive = self.count(MemberProgress::Done);
             if alive < self.needed {
-                // A write versioned by an unread clock may have reached a quorum and be later than the flush
-                // version.
+                // A node whose clock was not read may have assigned the version of a write. That write may
+                // have reached a quorum and be later than the flush version.
                 return Action::fail(Failure::Unavailable { needed: self.needed, alive });
             }
             self.send_flush_version(cx);
@@ -179,7 +179,8 @@ impl Operation for FlushOp {
     }
 
     /// Handles the timeout of a phase. If enough clocks were read, the missing ones must not block the flush:
-    /// those nodes are stuck, and the writes that they have versioned meanwhile count as concurrent with it.
+    /// those nodes are stuck, and the writes that they have coordinated meanwhile count as concurrent with
+    /// the flush.
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action {
         if self.is_finished {
             return Action::Remove;

@@ -23,7 +23,7 @@ use crate::receipt::Receipt;
 use crate::rmw::Rmw;
 use crate::time::Now;
 
-/// Large values extend the deadline by one millisecond for this many bytes.
+/// The assumed transfer rate, by which the deadline is extended for large values.
 const BYTES_PER_MS: u64 = 1_000;
 
 /// Larger values are not retained for a retry.
@@ -68,7 +68,7 @@ pub(crate) struct ForwardOp {
 }
 
 impl ForwardOp {
-    /// Tracks `rmw`, which was sent to `primary` after the attempt `previous_attempt`. Its row must reach `needed`
+    /// Tracks `rmw`, which was sent to `primary` after `previous_attempt`. Its row must reach `needed`
     /// replicas.
     pub(crate) fn new(
         primary: NodeId,
@@ -80,7 +80,8 @@ impl ForwardOp {
         let is_retained = previous_attempt == PreviousAttempt::None && rmw.value_len() <= RETAINED_BYTES_MAX;
         let retained = is_retained.then(|| (RmwBuf::of(rmw), levels));
         let may_be_applied = matches!(previous_attempt, PreviousAttempt::Unresponsive(_));
-        // The next primary must be able to determine whether the RMW was applied, which takes a compare-and-set.
+        // The next primary must be able to determine whether the RMW was applied, which requires a
+        // compare-and-set.
         let may_fail_over = retained.as_ref().is_some_and(|(rmw, _)| rmw.may_fail_over())
             && levels.read.min(levels.write) >= Consistency::Quorum
             && replicas.has_live_majority();
@@ -132,8 +133,8 @@ impl Operation for ForwardOp {
 }
 
 impl Coordinator {
-    /// The link to `peer` has broken. If a read-modify-write that was forwarded there has crashed the peer, it would
-    /// crash the next replica too, so none of them is sent again.
+    /// Prevents the RMWs that were forwarded to `peer` from being sent again, after its link has broken. If
+    /// one of them has crashed the peer, it would crash the next replica too.
     pub(super) fn forbid_failover(&mut self, peer: NodeId) {
         for op in self.operations.ids() {
             if let Some(in_flight) = self.operations.get_mut(op)

@@ -4,11 +4,12 @@
 //! While a replica was down, fallbacks replaced it, and a write may have been acknowledged by fallbacks
 //! alone. A replica that has not received all its hints is therefore *stale*: its reply to a read counts only
 //! together with the replies of its *hint holders*, the nodes that store hints for it and are not replicas of
-//! the key. Usually enough other replicas are available, and the read contacts neither.
+//! the key. Usually enough other replicas are available, and the read contacts neither the stale replica nor
+//! its hint holders.
 //!
-//! Gossip reports which nodes hold hints for which targets ([`HintTargetSet`]), but with a delay. For a short time
-//! after a node returns, every node is therefore assumed to hold hints for it. The same applies to this node
-//! if it previously had no peers.
+//! Gossip reports which nodes hold hints for which targets ([`HintTargetSet`]), but with a delay. For a short
+//! time after a node returns, every node is therefore assumed to hold hints for it. The same applies to this
+//! node if it previously had no peers.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Hot key detection for one worker: a Space-Saving sketch (Metwally, Agrawal, El Abbadi 2005) per time
 //! window.
 //!
-//! One request in [`SAMPLE_RATIO`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces the
-//! least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. Unlike in the
-//! paper, the reported count excludes the inherited weight, so it is never an overestimate.
+//! One request in [`SAMPLE_RATIO`] is counted. A key that is not among the [`KEYS_MAX`] tracked keys replaces
+//! the least frequent one and inherits its weight, so a sufficiently frequent key cannot be missed. Unlike in
+//! the paper, the reported count excludes the inherited weight, so it is never an overestimate.
 
 use std::time::Duration;
 

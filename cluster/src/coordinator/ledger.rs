@@ -14,7 +14,8 @@ use super::shell::OpId;
 use crate::outcome::{Failure, Outcome};
 use crate::receipt::{LedgerId, LedgerRange, Receipt};
 
-/// How many entries are kept individually, 16 bytes each. Beyond that, the oldest keeps the count of its receipt.
+/// How many entries are kept individually, 16 bytes each. Beyond that, the oldest is closed with the count
+/// that its receipt was issued with.
 const WINDOW_ENTRIES_MAX: usize = 1 << 18;
 /// How many runs are kept, 16 bytes each. Beyond that, the two oldest merge and keep the lower count.
 const RUNS_MAX: usize = 1 << 14;
@@ -26,7 +27,8 @@ struct Entry {
     acked: u8,
 }
 
-/// The entries from `first` up to the next run, or up to the window, ended with at least `acked` acknowledgments.
+/// The entries from `first` up to the next run, or up to the window, ended with at least `acked`
+/// acknowledgments.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: u64,
@@ -40,7 +42,7 @@ pub(crate) struct Ledger {
     runs: VecDeque<Run>,
     /// The number of the first entry of the window.
     window_start: u64,
-    /// The oldest entry that is still open, and all later ones.
+    /// The oldest entry that is still open (counting acknowledgments), and all later ones.
     window: VecDeque<Entry>,
 }
 
@@ -83,8 +85,8 @@ impl Ledger {
         self.window_start + self.window.len() as u64
     }
 
-    /// The lowest count among the entries `first..=last`, and whether any of them is open. `current` returns the count of an open entry.
-    /// `None` if the ledger has no such entries.
+    /// The lowest count among the entries `first..=last`, and whether any of them is open. `current_count`
+    /// returns the count of an open entry. `None` if the ledger has no such entries.
     fn lowest(&self, first: u64, last: u64, current: impl Fn(OpId) -> u8) -> Option<(u8, bool)> {
         if first > last || last >= self.end() {
             return None;
@@ -103,8 +105,8 @@ impl Ledger {
 }
 
 impl Coordinator {
-    /// Returns `receipt` with the current count, which is never lower. A receipt of another ledger, such as one from before a restart,
-    /// becomes final with the count that it has.
+    /// Returns `receipt` with the current count, which is never lower. A receipt of another ledger, such as
+    /// one from before a restart, becomes final with the count that it has.
     #[must_use]
     pub fn refresh(&self, receipt: Receipt) -> Receipt {
         let current = |op| {
@@ -126,7 +128,8 @@ impl Coordinator {
         LedgerId { node: config.node, process: config.process, worker: config.worker }
     }
 
-    /// The receipt for what `op` has written, if anything. If the operation `keeps_counting`, it gets a ledger entry.
+    /// The receipt for the rows that `op` has written, if any. If `keeps_counting` is set, the operation gets
+    /// a ledger entry for its further acknowledgments.
     pub(super) fn issue_receipt(&mut self, op: OpId, keeps_counting: bool) -> Option<Receipt> {
         let ledger = self.ledger_id();
         let in_flight = self.operations.get_mut(op)?;
@@ -150,7 +153,7 @@ fn count(operation: &AnyOperation) -> Option<u8> {
     operation.acknowledged().map(|acked| u8::try_from(acked).unwrap_or(u8::MAX))
 }
 
-/// The receipt that accompanies `outcome`, of an operation that was issued `receipt`.
+/// The receipt to report with `outcome`, given the `receipt` that was issued to the operation.
 pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option<Receipt> {
     match outcome {
         Outcome::Failed(Failure::Timeout { .. }) => receipt.or(Some(Receipt::UNKNOWN)),
@@ -163,7 +166,7 @@ pub(super) fn receipt_for(outcome: &Outcome, receipt: Option<Receipt>) -> Option
 mod tests {
     use super::*;
 
-    /// Open entries have two acknowledgments by now.
+    /// Queries `ledger` as if every open entry had two acknowledgments.
     fn lowest(ledger: &Ledger, first: u64, last: u64) -> Option<(u8, bool)> {
         ledger.lowest(first, last, |_| 2)
     }

@@ -11,16 +11,15 @@ use crate::ring::PREFERENCE_LIST_LEN_MAX;
 /// A request for a key's lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockRequest {
-    /// The priority; the lowest value wins. Transactions come first, oldest first. Single-key
-    /// read-modify-writes (RMWs) follow, ordered by their primary's index in the key's preference list. The
-    /// `node` field is the RMW's primary or the transaction's coordinator.
+    /// The request's rank: a lower rank means a higher priority. Transactions come first, oldest first.
+    /// Single-key read-modify-writes (RMWs) follow, ordered by their primary's index in the key's preference
+    /// list. The `node` field is the RMW's primary or the transaction's coordinator.
     pub rank: Version,
     pub wait_policy: WaitPolicy,
 }
 
 impl LockRequest {
-    /// The request of a single-key RMW whose primary `primary` has the index `index` in the key's preference
-    /// list.
+    /// The request of a single-key RMW whose `primary` is at `index` in the key's preference list.
     pub(crate) fn for_rmw(primary: NodeId, index: usize, wait_policy: WaitPolicy) -> LockRequest {
         let index = u64::try_from(index).unwrap_or(u64::MAX).min(PREFERENCE_LIST_LEN_MAX as u64);
         let rank = Version { hlc: Hlc(u64::MAX - PREFERENCE_LIST_LEN_MAX as u64 + index), node: primary.0 };
@@ -36,7 +35,8 @@ pub enum WaitPolicy {
     /// Only those of equal or lower priority: the operation holds locks on other keys, or its primary holds
     /// this key's lock on other nodes.
     LowerPriority,
-    /// Like `LowerPriority`, and also those of its own primary, which has already released the key for them.
+    /// Like `LowerPriority`, but may also wait if all of them come from the same node as this request. That
+    /// node has already finished them, so they are about to release the lock.
     LowerPriorityOrSameNode,
 }
 
@@ -45,8 +45,9 @@ pub enum WaitPolicy {
 pub enum LockResult {
     /// The operation now holds the lock.
     Acquired,
-    /// Another operation holds the lock. The shell calls [`Coordinator::locked`](super::Coordinator::locked)
-    /// when it grants the lock, even if the operation has ended by then.
+    /// Another operation holds the lock. The shell calls
+    /// [`Coordinator::on_locked`](super::Coordinator::on_locked) when it grants the lock, even if the
+    /// operation has ended by then.
     Queued,
     /// A holder or waiter has higher priority. The request is not queued.
     Rejected,
@@ -55,7 +56,7 @@ pub enum LockResult {
 /// A locked key and its FIFO queue of waiters.
 #[derive(Debug)]
 pub struct LockedKey<W> {
-    /// The priority of the lock holder.
+    /// The rank of the lock holder.
     holder: Version,
     waiters: VecDeque<(Version, W)>,
 }
@@ -110,7 +111,7 @@ mod tests {
         assert_eq!(
             key.queue(request(6, 1, WaitPolicy::LowerPriorityOrSameNode), 'b'),
             LockResult::Queued,
-            "its primary has already released the key"
+            "the holder comes from the same node, which has already finished it"
         );
         assert_eq!(
             key.queue(request(7, 2, WaitPolicy::Any), 'c'),

@@ -2,8 +2,8 @@
 //! other coordinators.
 //!
 //! Each worker thread has one. It is a sans-I/O state machine: every method takes the shell, the time and one
-//! input, passes its effects to the shell, and returns immediately. It never blocks, reads a clock or opens a
-//! socket.
+//! input, passes its effects to the shell (the I/O layer around it), and returns immediately. It never
+//! blocks, reads a clock or opens a socket.
 //!
 //! | file | contents |
 //! |---|---|
@@ -13,11 +13,11 @@
 //! | `transaction` | atomic commit of several keys |
 //! | `serve` | all other replica requests |
 //! | `rmw/group` | group commit of the RMWs that wait for one key |
-//! | `scan`, `count`, `flush`, `inspect`, `replay`, `rpc` | less frequent operations |
+//! | `scan`, `count`, `flush`, `inspect`, `replay`, `restore`, `rpc` | less frequent operations |
 //! | `operation` | the lifecycle of operations |
 //! | `peers`, `replicas`, `hint_holders` | peer liveness; replica selection; stale replicas and their hint holders |
-//! | `fence` | fencing of requests routed by an outdated ring plan |
-//! | `hot` | hot key detection |
+//! | `fence` | fencing of requests routed by an outdated ring |
+//! | `hot_keys` | hot key detection |
 //! | `ledger` | how many replicas have acknowledged a write, for `WAIT` |
 //! | `locks` | per-key lock queues |
 //! | `shell` | the coordinator's interface to its environment |
@@ -27,11 +27,11 @@
 //! 1. Call [`tick`](Coordinator::tick), then deliver the pending inputs: client operations
 //!    ([`read`](Coordinator::read), [`write`](Coordinator::write), …), peer messages
 //!    ([`receive`](Coordinator::receive)), link changes ([`peer_up`](Coordinator::peer_up),
-//!    [`peer_down`](Coordinator::peer_down)), results of the blocking pool
-//!    ([`local_record`](Coordinator::local_record), [`scanned`](Coordinator::scanned),
-//!    [`counted`](Coordinator::counted)) and granted locks ([`locked`](Coordinator::locked)).
-//! 2. Commit the batch that [`Shell::apply`] filled, then call [`applied`](Coordinator::applied) for each of
-//!    its tickets.
+//!    [`peer_down`](Coordinator::peer_down)), results of the disk thread pool
+//!    ([`on_local_record`](Coordinator::on_local_record), [`on_scanned`](Coordinator::on_scanned),
+//!    [`on_counted`](Coordinator::on_counted)) and granted locks ([`on_locked`](Coordinator::on_locked)).
+//! 2. Commit the batch that [`Shell::apply`] filled, then call [`on_applied`](Coordinator::on_applied) for
+//!    each of its tickets.
 //! 3. Flush peer and client connections, then sleep until the next input or
 //!    [`next_deadline`](Coordinator::next_deadline).
 //!
@@ -124,8 +124,8 @@ impl Coordinator {
     }
 
     /// Handles a message from the peer `from`: either a reply to one of this worker's requests, or a request
-    /// whose reply goes back over `link`. Ignores the messages that the shell handles itself (Topology,
-    /// Bootstrap, Gossip, AntiEntropy, PubSub, Ping, Pong).
+    /// whose reply goes back over `link`. Ignores the messages that the shell handles itself, such as
+    /// Topology, Gossip and Ping.
     pub fn receive(
         &mut self,
         shell: &mut dyn Shell,
@@ -147,7 +147,8 @@ impl Coordinator {
             Message::CasPrepared { request, prepared_id } => (request, Content::CasPrepared(prepared_id)),
             Message::Prepared { request } => (request, Content::Prepared),
             Message::Voted { request, reply } => (request, Content::Voted(reply)),
-            // These finish transactions that began under any ring, so no fence applies.
+            // The next three messages finish transactions, which may have begun under any ring, so no fence
+            // applies.
             Message::Paxos { request, transaction, step, members } => {
                 let requester = Requester::Peer { link, request };
                 return self.serve_paxos(shell, now, (transaction, members.as_ref()), step, requester);
@@ -182,8 +183,8 @@ impl Coordinator {
         self.on_store_result(shell, now, ticket, stored.map(|()| Content::Applied));
     }
 
-    /// Like [`applied`](Coordinator::applied), for a committed string or tombstone that is superseded: an RMW
-    /// with a later version, finished or in progress, may have missed it.
+    /// Like [`on_applied`](Coordinator::on_applied), for a committed string or tombstone that is superseded:
+    /// an RMW with a later version, finished or in progress, may have missed it.
     pub fn applied_superseded(&mut self, shell: &mut dyn Shell, now: Now, ticket: Ticket) {
         self.on_store_result(shell, now, ticket, Ok(Content::Superseded { by_rmw: true }));
     }
@@ -269,8 +270,8 @@ impl Coordinator {
         self.drive(shell, now, op, |operation, cx| operation.on_response(cx, response));
     }
 
-    /// Restarts the timeout of `request` from `at`, when a large request or reply made progress, or the peer
-    /// was still processing the request.
+    /// Restarts the timeout of `request` from `at`: the time at which a large request or reply last made
+    /// progress, or the peer reported that it was still processing the request.
     pub fn extend_deadline(&mut self, request: RequestId, at: MonoMicros) {
         let (op, _) = OpId::of_request(request);
         let deadline = at + self.env.config.timeout;

@@ -1,7 +1,7 @@
 //! The lifecycle of operations. Each operation ends exactly once.
 //!
-//! [`Coordinator::drive`] passes every input to its operation, and [`Coordinator::conclude`] executes the
-//! action that the operation returns.
+//! [`Coordinator::drive`] passes every input to its operation, and [`Coordinator::execute_action`] executes
+//! the action that the operation returns.
 
 use gyre_storage::{KeyCount, KeyRef, KeysPage, Record};
 use slab::Slab;
@@ -58,7 +58,8 @@ pub(crate) trait Operation {
 
     fn on_deadline(&mut self, cx: &mut Context<'_>) -> Action;
 
-    /// Called when the outcome is reported and the operation enters [background completion](Action::Background).
+    /// Called when the outcome is reported and the operation enters [background
+    /// completion](Action::Background).
     fn advance_background(&mut self, _: &mut Context<'_>) -> Action {
         Action::Wait
     }
@@ -75,8 +76,7 @@ pub(crate) enum Action {
     Wait,
     /// Remove the operation and report its outcome.
     Finish(Outcome),
-    /// Report the outcome, unless another node has done so, and continue to collect late replies in the
-    /// background.
+    /// Report the outcome, if one is given, and continue to collect late replies in the background.
     Background(Option<Outcome>),
     /// Remove the operation without reporting an outcome.
     Remove,
@@ -138,6 +138,7 @@ pub(crate) enum Content {
     Counted(Vec<KeyCount>),
     /// The reply to an RPC to another node's shell.
     RpcReply(Vec<u8>),
+    /// A peer has returned its clock, and the local clock has observed it.
     Clock,
     /// The operation has acquired the key's lock.
     Locked,
@@ -171,8 +172,8 @@ impl Origin {
     }
 }
 
-/// Any operation. Large variants are boxed, because every move copies the size of the largest variant, which
-/// reads would double. Writes are not boxed, to avoid an allocation for every SET.
+/// Any operation. Large variants are boxed, because every move copies as many bytes as the largest variant
+/// has, and an unboxed read would double that. Writes are not boxed, to avoid an allocation for every SET.
 #[derive(Debug)]
 pub(crate) enum AnyOperation {
     Read(Box<ReadRound>),
@@ -257,12 +258,12 @@ impl Operations {
         self.slab.len() - self.in_background
     }
 
-    /// The number of the most recently started operation. Numbers increase until they wrap around.
+    /// The generation of the most recently started operation. Generations increase until they wrap around.
     pub(crate) fn last_number(&self) -> u32 {
         self.generation
     }
 
-    /// Whether any remaining operation started no later than operation `number`.
+    /// Whether any remaining operation started no later than the one with `generation`.
     pub(crate) fn has_any_up_to(&self, number: u32) -> bool {
         self.slab.iter().any(|(_, in_flight)| number.wrapping_sub(in_flight.generation) < u32::MAX / 2)
     }

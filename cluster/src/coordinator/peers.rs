@@ -13,8 +13,8 @@
 //! peer is used again as soon as anything arrives from it.
 //!
 //! A worker that was itself paused finds all its links stalled, so it measures stalls from the time it
-//! resumed. Records that it read before the pause may since have been modified by a node that replaced it
-//! ([`Environment::has_paused_since`]).
+//! resumed. Records that it read before the pause may since have been modified by a node that took over as
+//! primary ([`Environment::has_paused_since`]).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -145,20 +145,23 @@ impl Environment {
         self.peers.checked_at + wait.saturating_mul(factor.max(1))
     }
 
-    /// Whether this worker has run for long enough, since its start or its last long pause, to know which peers are down.
+    /// Whether this worker has run for long enough, since its start or its last long pause, to know which
+    /// peers are down.
     pub(crate) fn is_view_settled(&self, now: MonoMicros) -> bool {
         self.peers.settled_at.is_some_and(|at| at <= now) && !self.has_missed_events(now)
     }
 
+    /// Whether this worker has just been paused for so long that peers may have closed their links.
     fn has_missed_events(&self, now: MonoMicros) -> bool {
         self.peers.were_all_writable && now > self.next_idle_check() + LONG_PAUSE_MIN
     }
 
-    /// The failure of a read-modify-write or a transaction that would rely on fallbacks too early.
+    /// The error, if any, for a read-modify-write or a transaction that would use fallbacks in place of
+    /// replicas that may still be alive.
     ///
-    /// Without a majority of real replicas, such operations are not serializable. That is the price of sloppy
-    /// quorums in a partition. It must not be paid merely because this node has just started, or because a
-    /// second replica is briefly slow.
+    /// Without a majority of real replicas, such operations are not serializable. Sloppy quorums accept that
+    /// during a partition. It must not happen merely because this node has just started, or because a second
+    /// replica is briefly slow.
     pub(crate) fn premature_fallback(
         &self,
         replicas: &Replicas,
@@ -233,7 +236,7 @@ impl Coordinator {
         }
     }
 
-    /// Sets whether the disk of `peer` is full. A full peer receives no values, and takes part in reads and
+    /// Sets whether the disk of `peer` is full. Such a peer receives no values, and takes part in reads and
     /// deletions only if the quorum needs it.
     pub fn set_full(&mut self, peer: NodeId, is_full: bool) {
         set_member(&mut self.env.peers.full, peer, is_full);
@@ -306,7 +309,8 @@ impl Coordinator {
             env.update_live();
         }
         env.peers.timed_out.clone_from(&timed_out);
-        // At every check: an operation that was waiting for a lock may have contacted the peer since the last one.
+        // Repeat this at every check, because an operation that was waiting for a lock may have contacted the
+        // peer since the last one.
         for peer in timed_out {
             self.stop_waiting_for(shell, now, peer);
         }

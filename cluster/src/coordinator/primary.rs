@@ -34,7 +34,7 @@ use crate::time::Now;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PreviousAttempt {
     None,
-    /// This node rejected the request and applied nothing.
+    /// The given node rejected the request and applied nothing.
     Rejected(NodeId),
     /// The previous primary became unresponsive, and may have applied the RMW.
     Unresponsive(Failover),
@@ -69,7 +69,7 @@ impl Coordinator {
     /// Deletes the collection at `key` if a majority confirms that it has expired, since a client may have
     /// extended its TTL. Ends like [`Coordinator::read_modify_write`].
     pub fn delete_if_expired(&mut self, shell: &mut dyn Shell, now: Now, tag: Tag, key: KeyRef<'_>) {
-        // Any run of commands, even an empty one, deletes an expired collection.
+        // Executing any list of commands, even an empty one, deletes an expired collection.
         self.rmw_at_quorum(shell, now, tag, key, &Rmw::Collection { commands: &[] });
     }
 
@@ -154,7 +154,7 @@ impl Coordinator {
         self.end(shell, origin, Outcome::Failed(failure));
     }
 
-    /// Retries the RMW that `op` forwarded on another replica.
+    /// Sends the RMW that `op` forwarded to another replica instead.
     pub(super) fn reroute_rmw(
         &mut self,
         shell: &mut dyn Shell,

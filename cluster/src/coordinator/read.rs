@@ -36,7 +36,7 @@ use crate::ring::{PREFERENCE_LIST_LEN_MAX, bit};
 use crate::time::{MonoMicros, Now};
 
 impl Coordinator {
-    /// Reads the `mode` part of the newest record of `key`. Ends in [`Outcome::Record`].
+    /// Reads the newest record of `key`, or the part of it that `mode` selects. Ends in [`Outcome::Record`].
     pub fn read(
         &mut self,
         shell: &mut dyn Shell,
@@ -173,7 +173,7 @@ pub(crate) struct ReadRound {
     first_merge: Option<Record>,
     /// Whether a replica reported that the key is a [large](Reason::LargeCollection) collection.
     is_too_large: bool,
-    /// A replica could not answer, because a transaction on the key is in doubt.
+    /// Whether a replica failed the read because a transaction on the key is in doubt.
     is_in_doubt: bool,
 }
 
@@ -368,7 +368,7 @@ impl ReadRound {
         self.advance_repair(cx)
     }
 
-    /// Whether a quorum of replies satisfies `is_reusable`, contacting further replicas to replace failed ones.
+    /// Whether a quorum of replies satisfies `is_usable`, contacting further replicas to replace failed ones.
     /// Returns `None` while outstanding replies can still complete the quorum, and `Some(false)` once they
     /// cannot.
     fn has_enough(
@@ -481,7 +481,7 @@ impl ReadRound {
         }
     }
 
-    /// Whether the replicas whose replies match form a quorum.
+    /// Whether the replicas whose replies satisfy `predicate` form a quorum.
     fn is_met(&self, matching: impl Fn(&ReplicaReply) -> bool) -> bool {
         let mut mask = self.mask(matching);
         if self.replicas.has_possibly_stale() {
@@ -490,7 +490,7 @@ impl ReadRound {
         self.quorum.is_met_with(mask)
     }
 
-    /// The mask of the replicas whose replies match.
+    /// The mask of the replicas whose replies satisfy `predicate`.
     fn mask(&self, matching: impl Fn(&ReplicaReply) -> bool) -> u8 {
         let replies = self.replies.iter().take(self.replicas.len()).enumerate();
         replies.filter(|(_, reply)| matching(reply)).fold(0, |mask, (index, _)| mask | bit(index))

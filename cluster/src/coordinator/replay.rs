@@ -18,9 +18,9 @@ const READING: u8 = 1;
 const SENDING: u8 = 2;
 
 impl Coordinator {
-    /// Sends the newest local record of `key` to `target`, which has missed some of its rows, but none known
-    /// to be older than `since`. Ends in [`Outcome::Replayed`] once `target` has stored the record, as
-    /// durably as its store stores any row.
+    /// Sends the newest local record of `key` to `target`, which has missed some of its rows. As far as is
+    /// known, none of them is older than `since`. Ends in [`Outcome::Replayed`] once `target` has stored the
+    /// record, as durably as any other row.
     pub fn replay(
         &mut self,
         shell: &mut dyn Shell,

@@ -18,8 +18,9 @@ use crate::rmw::Rmw;
 /// contacts. While all replicas are alive, owners and contacts are the same and the masks are zero. During a
 /// ring transition, the new owners follow the old ones.
 ///
-/// An owner with a full disk accepts no values, so for such writes it is absent, as if it were down. It takes
-/// part in reads and deletions if too few other replicas remain ([`Replicas::for_read_or_delete`]).
+/// A *full owner*, one whose disk is full, accepts no values, so for such writes it is absent, as if it were
+/// down. It takes part in reads and deletions if too few other replicas remain
+/// ([`Replicas::for_read_or_delete`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Replicas {
     contacts: [NodeId; PREFERENCE_LIST_LEN_MAX],
@@ -43,7 +44,8 @@ pub(crate) struct Replicas {
 const NO_NODE: NodeId = NodeId(0);
 
 impl Replicas {
-    /// Copies a preference list, truncated to [`PREFERENCE_LIST_LEN_MAX`] entries. Every owner is its own contact.
+    /// Copies a preference list, truncated to [`PREFERENCE_LIST_LEN_MAX`] entries. Every owner is its own
+    /// contact.
     pub(crate) fn of(list: &[NodeId], quorum_masks: OwnerMasks) -> Replicas {
         let mut contacts = [NO_NODE; PREFERENCE_LIST_LEN_MAX];
         let mut len = 0;
@@ -109,8 +111,8 @@ impl Replicas {
             .chain(within(fallbacks & !extra_hint_holders))
     }
 
-    /// Marks as stale the returned owners for which `may_hold_hints` reports possible hints. Returns whether there
-    /// are any.
+    /// Marks as stale the returned owners for which `may_hold_hints` reports possible hints. Returns whether
+    /// there are any.
     pub(crate) fn mark_stale(&mut self, may_hold_hints: impl Fn(NodeId) -> bool) -> bool {
         let is_stale = |&index: &usize| {
             let owner = self.owner(index);
@@ -186,7 +188,7 @@ impl Replicas {
         Replicas { len, quorum_masks: OwnerMasks { old, new: 0 }, ..self }
     }
 
-    /// The contacts believed to be alive, in order of primary rank.
+    /// The contacts believed to be alive, in the order in which they are tried as primary.
     pub(crate) fn primary_candidates(self) -> impl Iterator<Item = NodeId> {
         let alive = self.fallbacks_last(0..self.len()).filter(move |&index| self.is_reachable(index));
         alive.map(move |index| self.contact(index))
@@ -216,9 +218,9 @@ impl Replicas {
         index < self.len() && (!self.is_absent(index) || self.is_fallback(index))
     }
 
-    /// The mask of the positions with a live contact. Fallbacks for full owners do not count: a reader could
-    /// not know whether to contact the fallbacks, which have the new rows, or the owners, which have the
-    /// rest.
+    /// The mask of the positions whose live contact counts toward a quorum. Fallbacks for full owners do not
+    /// count: a reader could not know whether to contact the fallbacks, which have the new rows, or the
+    /// owners, which have the rest.
     fn reachable(&self) -> u8 {
         self.all() & !(self.absent & !(self.fallbacks & !self.full))
     }
@@ -305,8 +307,8 @@ impl Replicas {
     }
 
     /// The position whose contact stores the hint for the absent owner of position `index`: its fallback,
-    /// otherwise this node if it has the position `local`, otherwise the first live replica. Each absent owner
-    /// thus has exactly one hint holder, which receives the row anyway.
+    /// otherwise this node if it has the position `local`, otherwise the first live replica. Each absent
+    /// owner thus has exactly one hint holder, which receives the row anyway.
     pub(crate) fn hint_holder_index(&self, index: usize, local: Option<usize>) -> Option<usize> {
         if self.is_fallback(index) {
             return Some(index);

@@ -49,7 +49,7 @@ use crate::time::MonoMicros;
 /// The phase of an RMW.
 #[derive(Debug)]
 enum RmwPhase {
-    /// Waiting behind earlier increments of the key.
+    /// Waiting in the [queue of increments](locking) of the key.
     Queueing,
     Locking,
     /// Waiting for the local record.
@@ -91,8 +91,9 @@ pub(crate) struct RmwOp {
     /// Distinguishes the replies of the current phase from late replies of the previous one.
     round: u8,
     is_locked: bool,
-    /// Whether the key is reserved in order to [resolve] the proposal, and how often that was tried.
+    /// Whether the key is reserved in order to [resolve] the proposal.
     is_reserved: bool,
+    /// How often the operation has tried to resolve the proposal.
     resolutions: u8,
     /// Whether the operation is at the front of the [queue of increments](locking).
     is_queue_head: bool,
@@ -139,7 +140,7 @@ impl RmwOp {
         }))
     }
 
-    /// How many contacts have stored the row; `None` if no row was sent.
+    /// How many nodes have stored the row; `None` if no row was sent.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         self.write_round.as_ref().map(|write| write.quorum.acked())
     }
@@ -260,8 +261,8 @@ impl RmwOp {
         }
     }
 
-    /// Whether the projection in `record` is insufficient: new elements must not be added among expired ones,
-    /// so all of those must be deleted.
+    /// Whether the projection in `record` is insufficient. Before elements are added to a collection that has
+    /// expired, all of its old elements must be deleted, which requires the whole key.
     fn needs_whole_key(&self, cx: &Context<'_>, record: &Record) -> bool {
         record.has_implicitly_deleted_rows(cx.now.wall)
             && matches!(cx.key.projection, Projection::Elements(_))
@@ -325,7 +326,7 @@ impl RmwOp {
         self.read(cx)
     }
 
-    /// The contacts for a read, including hint holders.
+    /// The nodes to contact for a read, including hint holders.
     fn with_hint_holders(&self, cx: &Context<'_>) -> Replicas {
         let mut replicas = self.replicas;
         cx.env.add_hint_holders(&mut replicas, cx.key, self.levels.quorums);

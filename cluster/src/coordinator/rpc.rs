@@ -15,8 +15,8 @@ use crate::outcome::Outcome;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Sends the request `payload` to each of `nodes`. Ends in [`Outcome::RpcReplies`], with the replies of the live
-    /// nodes that respond in time.
+    /// Sends the request `payload` to each of `nodes`. Ends in [`Outcome::RpcReplies`], with the replies of
+    /// the live nodes that respond in time.
     pub fn send_rpc(
         &mut self,
         shell: &mut dyn Shell,
@@ -33,8 +33,8 @@ impl Coordinator {
         );
     }
 
-    /// Runs `commands` as one transaction on `node`. Ends like [`send_rpc`](Coordinator::send_rpc). Without a reply,
-    /// the outcome is unknown.
+    /// Runs `commands` as one transaction on `node`. Ends like [`send_rpc`](Coordinator::send_rpc). Without a
+    /// reply, the outcome is unknown.
     pub fn run_transaction_on(
         &mut self,
         shell: &mut dyn Shell,

@@ -22,7 +22,8 @@ use crate::time::Now;
 
 /// The first position prefix past the end of the ring.
 pub const PREFIX_END: u64 = 1 << 32;
-/// A position prefix consists of the slot and this many hash bits.
+/// A position prefix, the first 32 bits of a key's ring position, consists of the slot and this many hash
+/// bits.
 const SLOT_SHIFT: u32 = 18;
 /// A scan returns after this many pages, however few keys it has found.
 const PAGES_MAX: usize = 64;
@@ -31,8 +32,9 @@ pub(crate) const PAGE_BYTES_MAX: u32 = 4 << 20;
 
 impl Coordinator {
     /// Scans one page of the keys of database `db` whose position prefixes lie in `from..end`, at the read
-    /// level. Returns at least about `keys_max` keys, unless the range ends or the limit on pages is reached
-    /// first. Contacts only replicas, because fallbacks have few of the keys. Ends in [`Outcome::Scanned`].
+    /// level. Continues until it has about `keys_max` keys, unless the range ends or the limit on pages is
+    /// reached first. Contacts only replicas, because fallbacks have few of the keys. Ends in
+    /// [`Outcome::Scanned`].
     #[expect(clippy::too_many_arguments, reason = "the shell, time and tag precede the command's arguments")]
     pub fn scan(
         &mut self,
@@ -158,7 +160,7 @@ impl ScanOp {
         }
     }
 
-    /// The mask of the replicas whose pages match.
+    /// The mask of the replicas whose pages satisfy `matching`.
     fn mask(&self, matching: fn(&Page) -> bool) -> u8 {
         let matching = self.pages.iter().enumerate().filter(|(_, page)| matching(page));
         matching.fold(0, |mask, (index, _)| mask | bit(index))
@@ -229,7 +231,8 @@ impl Operation for ScanOp {
     }
 }
 
-/// The first position prefix past the run of slots, from `slot` on, that have the same replicas in whatever order.
+/// The first position prefix past the consecutive slots, starting at `slot`, that have the same replicas in
+/// any order.
 fn range_end(ring: &Ring, slot: Slot) -> u64 {
     let replicas = ring.owners(slot);
     let is_same = |other: &Slot| ring.owners(*other).iter().all(|node| replicas.contains(node));

@@ -85,7 +85,8 @@ impl Coordinator {
             } => {
                 let replicas =
                     self.env.replicas_as_primary(key, &rmw, levels).filter(|_| now.wall <= deadline);
-                // A row that only fallbacks store is invisible to the next primary, which would repeat the RMW.
+                // A row that only fallbacks store is invisible to the next primary, which would repeat the
+                // RMW.
                 let replicas = replicas.filter(|replicas| !may_fail_over || replicas.has_live_majority());
                 let Some(replicas) = replicas else {
                     return shell.respond(link, &Message::Failed { request, reason: Reason::NotReplica });

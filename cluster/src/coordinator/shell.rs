@@ -112,13 +112,14 @@ pub enum PeerReplyKind {
 
 /// The coordinator's interface to its environment. No method may call back into the coordinator. The shell
 /// delivers asynchronous results through the coordinator's own methods, such as
-/// [`applied`](super::Coordinator::applied), in the same or a later event-loop iteration.
+/// [`on_applied`](super::Coordinator::on_applied), in the same or a later event-loop iteration.
 pub trait Shell {
     /// Queues `message` on this worker's link to the peer `to`. Returns `false` if it will never be sent (no
     /// link, or a full queue); the coordinator then counts the request as failed.
     fn send(&mut self, to: NodeId, message: &Message<'_>) -> bool;
 
-    /// Queues the reply `message` on exactly the link `link`. Drops it if that link is closed.
+    /// Queues the reply `message` on `link`, never on another link to the same peer. Drops it if `link` is
+    /// closed.
     fn respond(&mut self, link: LinkId, message: &Message<'_>);
 
     /// The time since which this worker's link to `peer` has made no progress in either direction although
@@ -129,7 +130,7 @@ pub trait Shell {
         None
     }
 
-    /// Announces that the next values to be sent and stored may be slices of `string`, so that the shell can
+    /// Announces that the next values to be sent and stored may be slices of `buffer`, so that the shell can
     /// share a large buffer instead of copying it.
     fn share_buffer(&mut self, string: &Arc<Vec<u8>>) {
         let _ = string;
@@ -140,15 +141,15 @@ pub trait Shell {
         Bytes::copy_from_slice(value)
     }
 
-    /// Whether this node may hold a string or tombstone for the row's key that is at least as new as `row`.
-    /// Does not read the store.
+    /// Whether this node may hold a string value or tombstone for the row's key that is at least as new as
+    /// `row`. Does not read the store.
     fn may_have_newer(&self, row: &Row<'_>) -> bool;
 
     /// Announces a read-modify-write (RMW) of `key` with `version`, before it reads the key. From now on, the
-    /// commit of an older string of this key is reported by [`applied_superseded`]. Returns whether
+    /// commit of an older value of this key is reported by [`on_applied_superseded`]. Returns whether
     /// `version` is newer than every [in-doubt](Shell::mark_in_doubt) RMW of the key.
     ///
-    /// [`applied_superseded`]: super::Coordinator::applied_superseded
+    /// [`on_applied_superseded`]: super::Coordinator::on_applied_superseded
     fn begin_rmw(&mut self, key: KeyRef<'_>, version: Version) -> bool;
 
     /// Marks the RMW of `key` with `version` as in doubt: this node has abandoned it, but other replicas may
@@ -159,12 +160,13 @@ pub trait Shell {
     /// `key_hash`. The mark may also cover other keys.
     fn record_failover(&mut self, key_hash: u64, requested_at: Hlc);
 
-    /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at `requested_at`.
+    /// Whether [`record_failover`](Shell::record_failover) has fenced an RMW that was requested at
+    /// `requested_at`.
     fn is_fenced_by_failover(&self, key_hash: u64, requested_at: Hlc) -> bool;
 
-    /// Adds `row` to the current batch. The shell calls [`applied`](super::Coordinator::applied) once the
-    /// batch has committed or failed, unless the ticket is [`Ticket::Ignored`]. The rows of one event-loop
-    /// iteration are committed together or in order.
+    /// Adds `row` to the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) once
+    /// the batch has committed or failed, unless the ticket is [`Ticket::Ignored`]. The rows of one
+    /// event-loop iteration are committed together or in order.
     fn apply(&mut self, ticket: Ticket, row: &Row<'_>);
 
     /// Adds a hint that `target` lacks the row of `key` with the version `missed`. The hint joins the current
@@ -177,9 +179,9 @@ pub trait Shell {
     fn drop_hint(&mut self, key: KeyRef<'_>, missed: Version);
 
     /// Sets the entry `key` of the [transaction log](gyre_storage::Store::transaction_log) to `value`, or
-    /// deletes it, in the current batch. The shell calls [`applied`](super::Coordinator::applied) as after
-    /// [`apply`](Shell::apply). Like a row, a value of [`large_bytes`](super::CoordinatorConfig::large_bytes)
-    /// or more may be stored in a separate batch.
+    /// deletes it, in the current batch. The shell calls [`on_applied`](super::Coordinator::on_applied) as
+    /// after [`apply`](Shell::apply). As with a row, a value of
+    /// [`large_bytes`](super::CoordinatorConfig::large_bytes) or more may be stored in a separate batch.
     fn log(&mut self, ticket: Ticket, key: &[u8], value: Option<&[u8]>);
 
     /// Whether this node has every write to `slot` that it has ever acknowledged: see
@@ -193,27 +195,29 @@ pub trait Shell {
 
     /// Reads the local record of `key`, or [the requested projection](gyre_storage::Projection), from memory.
     /// Returns `None` if that needs a disk read; the shell then calls
-    /// [`local_record`](super::Coordinator::local_record) or [`too_large`](super::Coordinator::too_large).
-    /// The record need not include uncommitted rows.
+    /// [`on_local_record`](super::Coordinator::on_local_record) or
+    /// [`on_large_collection`](super::Coordinator::on_large_collection). The record need not include
+    /// uncommitted rows.
     fn read(&mut self, ticket: Ticket, key: KeyRef<'_>) -> Option<Record>;
 
-    /// Reads one page of live keys, and delivers it by [`scanned`](super::Coordinator::scanned).
+    /// Reads one page of live keys, and delivers it by [`on_scanned`](super::Coordinator::on_scanned).
     fn scan(&mut self, ticket: Ticket, range: &ScanRange);
 
-    /// Counts the live keys of `slots`, and delivers the result by [`counted`](super::Coordinator::counted).
+    /// Counts the live keys of `slots`, and delivers the result by
+    /// [`on_counted`](super::Coordinator::on_counted).
     fn count(&mut self, ticket: Ticket, slots: &SlotSet);
 
     /// Durably raises the flush version of `databases` to at least `version` and records it in the topology
-    /// document, then calls [`applied`](super::Coordinator::applied).
+    /// document, then calls [`on_applied`](super::Coordinator::on_applied).
     fn set_flush_version(&mut self, ticket: Ticket, databases: Databases, version: Version);
 
-    /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO order.
-    /// All workers of the node share the locks.
+    /// Acquires the lock of all keys that hash to `key_hash`, or [queues](LockResult::Queued) for it in FIFO
+    /// order. All workers of the node share the locks.
     fn lock(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult;
 
     /// Like [`lock`](Shell::lock), for an RMW whose primary is this node. The shell may defer granting a free
     /// lock until it has processed the other inputs of this event-loop iteration. RMWs of the same key then
-    /// join the group, and the memory accesses for other keys overlap with this one's.
+    /// join the group, and the memory accesses for this key overlap with those for other keys.
     fn lock_deferred(&mut self, key_hash: u64, op: OpId, lock_request: LockRequest) -> LockResult {
         self.lock(key_hash, op, lock_request)
     }
@@ -228,8 +232,8 @@ pub trait Shell {
     /// operations it is meaningless.
     fn finish(&mut self, tag: Tag, outcome: Outcome, receipt: Option<Receipt>);
 
-    /// Reports that a write of `key` with a context has left many siblings, or has merged them because there
-    /// were too many. The shell should alert the operator.
+    /// Reports that a write of `key` with a causal context has left many siblings, or has merged them because
+    /// there were too many. The shell should alert the operator.
     fn report_siblings(&mut self, key: KeyRef<'_>, sibling_alert: SiblingAlert) {
         let _ = (key, sibling_alert);
     }

@@ -57,15 +57,15 @@ pub struct Statistics {
     pub repairs_blocking: u64,
     /// Background read repairs, sent to replicas that had not replied.
     pub repairs_background: u64,
-    /// Hedged reads: requests to a further replica because the first ones were slow.
+    /// Hedged reads (speculative retries): requests to a further replica because the first ones were slow.
     pub speculative_retries: u64,
     /// Interrupted transactions that a recovery of this worker has committed.
     pub recovered_commits: u64,
     /// Interrupted transactions that a recovery of this worker has aborted.
     pub recovered_aborts: u64,
-    /// Writes with a context that left enough siblings to warn the operator.
+    /// Writes with a causal context that left enough siblings to warn the operator.
     pub siblings_many: u64,
-    /// Writes with a context that kept only the newest sibling, since there were too many.
+    /// Writes with a causal context that kept only the newest sibling, since there were too many.
     pub siblings_merged: u64,
     /// Siblings that those writes dropped.
     pub siblings_dropped: u64,
@@ -80,13 +80,14 @@ pub struct Statistics {
     pub fallback_writes: u64,
     /// How often a peer was marked unresponsive because its link had stalled.
     pub marked_unresponsive: u64,
-    /// Peer requests rejected because they were routed by an outdated ring plan.
+    /// Peer requests rejected because they were routed by an outdated ring.
     pub fenced_requests: u64,
     /// Hints requested because a live replica did not acknowledge a row.
     pub hints_late: u64,
     /// Records that this node has delivered by hinted handoff.
     pub replayed: u64,
-    /// Requests served as a replica: rows applied, records and digests read, pages scanned, read-modify-writes.
+    /// Requests served as a replica: rows applied, records and digests read, pages scanned,
+    /// read-modify-writes.
     pub served: u64,
 }
 

@@ -1,15 +1,16 @@
 //! Quorum writes with last-write-wins versions. A write is blind: it reads nothing.
 //!
-//! 1. The coordinator assigns the row a version and sends it to all contacts in parallel. For each owner that
-//!    is down, one recipient stores a hint.
+//! 1. The coordinator assigns the row a version and sends it in parallel to all *contacts*: the key's live
+//!    replicas, and the fallbacks for the others. For each replica (*owner*) that is down, one recipient
+//!    stores a hint.
 //! 2. The write succeeds once a quorum has the row, unless one of those replicas reports it as *superseded*:
 //!    - The replica may hold a newer row from a clock that is ahead, perhaps written before this write began.
 //!      The coordinator, whose clock the replies have advanced, resends the row once with a new version. Any
-//!      row that is newer still was written concurrently.
+//!      row that is newer than that version was written concurrently.
 //!    - A newer read-modify-write (RMW) may have missed the row ([`super::rmw`]). The coordinator resends
 //!      the row with a new version until no RMW is newer.
 //! 3. The write *completes in the background*, until every contact has replied or the deadline has passed.
-//!    This step is skipped if too many writes are in it.
+//!    This step is skipped if too many writes are already completing in the background.
 //! 4. For each owner that has neither acknowledged the row nor been given a hint, a node that has the row
 //!    stores a hint.
 //!
@@ -204,7 +205,7 @@ impl WriteRound {
         self.send_to(cx, row, u8::MAX);
     }
 
-    /// Like [`send`](WriteRound::send), but only to the positions in the mask `mask`.
+    /// Like [`send`](WriteRound::send), but only to the positions in `mask`.
     pub(crate) fn send_to(&mut self, cx: &mut Context<'_>, row: &Row<'_>, mask: u8) {
         let (replicas, round) = (self.replicas, self.round);
         for (index, node) in replicas.iter().filter(|(index, _)| mask & bit(*index) != 0) {
@@ -223,8 +224,8 @@ impl WriteRound {
         }
         cx.env.statistics.fallback_writes += u64::from(replicas.has_fallbacks());
         if row.body == Body::Tombstone {
-            // Deletions free space, so full owners receive them too. Their replies do not count, and their
-            // hints remain.
+            // Deletions free space, so owners with full disks receive them too. Their replies do not count,
+            // and their hints remain.
             for owner in replicas.full() {
                 cx.apply_at(owner, round, row, HintTargets::NONE);
             }
@@ -322,8 +323,8 @@ impl WriteRound {
 }
 
 impl Context<'_> {
-    /// Stores `row` on `node`, with hints for the replicas that miss it. Returns `false` if the request
-    /// cannot be sent.
+    /// Stores `row` on `node`, with hints for the replicas that do not receive it. Returns `false` if the
+    /// request cannot be sent.
     pub(crate) fn apply_at(
         &mut self,
         node: NodeId,

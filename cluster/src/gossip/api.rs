@@ -21,7 +21,8 @@ pub struct GossipSettings {
     pub interval_ms: u64,
     /// Number of random live peers contacted per round, from 1 to [`FAN_OUT_MAX`].
     pub fan_out: usize,
-    /// The phi above which a peer is marked down. Each unit is a silence of 2.3 mean heartbeat intervals.
+    /// The phi above which a peer is marked down. Phi rises by 1 for every 2.3 mean heartbeat intervals of
+    /// silence.
     pub phi_threshold: f64,
 }
 

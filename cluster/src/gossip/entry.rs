@@ -95,8 +95,9 @@ impl GossipEntries {
         self.merge(&entries.collect());
     }
 
-    /// Merges `entries`, which are sorted by kind, keeping the higher versions. Returns whether an entry
-    /// changed that should be piggybacked. Does nothing if the result would exceed the size limits.
+    /// Merges `entries`, which are sorted by kind, keeping the higher versions. Returns whether an urgent
+    /// entry changed, which should then be piggybacked on other messages. Does nothing if the result would
+    /// exceed the size limits.
     pub(super) fn merge(&mut self, entries: &Arc<[GossipEntry]>) -> bool {
         if self.list.is_empty() && is_bounded(entries) {
             self.replace(Arc::clone(entries));

@@ -14,6 +14,7 @@ use crate::topology::Topology;
 pub(super) struct Members {
     /// Never empty: this node is always in it.
     list: Vec<Peer>,
+    /// This node's index in `list`.
     own: usize,
 }
 
@@ -48,7 +49,7 @@ impl Members {
         self.list.get_mut(index)
     }
 
-    /// The index of `id`. The index `hint` is tried first.
+    /// The index of `id`. `likely_index` is tried first.
     pub(super) fn find(&self, hint: usize, id: NodeId) -> Option<usize> {
         if self.list.get(hint).is_some_and(|peer| peer.id == id) {
             return Some(hint);

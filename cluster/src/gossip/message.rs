@@ -210,7 +210,7 @@ impl MessageBuilder {
         true
     }
 
-    /// Adds all entries of `peer` above version `after` if they fit, and returns whether they did.
+    /// Adds all entries of `peer` above version `after_version` if they fit, and returns whether they did.
     pub(super) fn delta(&mut self, peer: &Peer, after: u64) -> bool {
         let entries = peer.entries.newer_than(after);
         let delta = Delta { id: peer.id, incarnation: peer.heartbeat.incarnation, after, entries };

@@ -21,14 +21,14 @@
 //! and a member's heartbeat travels in the corresponding fraction of exchanges.
 //!
 //! Important updates (a changed status, address, rack, weight or build, or a restart) do not wait for their
-//! page. For [`PIGGYBACK_ROUNDS`] rounds after learning of one, a node piggybacks that member's digest on every
-//! SYN.
+//! page. For [`PIGGYBACK_ROUNDS`] rounds after learning of one, a node piggybacks that member's digest on
+//! every SYN.
 //!
 //! # Failure detection
 //! Each node runs its own phi accrual failure detector on heartbeat arrivals ([`phi`]), and verdicts are not
 //! gossiped. A member is marked up on the first new heartbeat received from it directly, or on the second one
-//! relayed by other nodes: see `Peer::record_heartbeat`. After a local process pause, failure detection is suspended for
-//! a while, and silence is measured from the end of the pause.
+//! relayed by other nodes: see `Peer::record_heartbeat`. After a local process pause, failure detection is
+//! suspended for a while, and silence is measured from the end of the pause.
 //!
 //! # The topology
 //! The topology determines which nodes gossip and whose state is gossiped. Nodes that it does not list are
@@ -83,7 +83,7 @@ pub struct Gossip {
     settings: GossipSettings,
     random: fastrand::Rng,
     members: Members,
-    /// The state that this node is to publish.
+    /// This node's own state, including changes that are not published yet.
     node_state: NodeState,
     /// When the lazily published entries were last published.
     published_at: MonoMicros,
@@ -130,7 +130,7 @@ impl Gossip {
     }
 
     /// Switches to the members of `topology`, excluding those that have left. The state of all other nodes is
-    /// dropped without an [`GossipEffect::Down`].
+    /// dropped without a [`GossipEffect::Down`].
     pub fn set_topology(&mut self, now: MonoMicros, topology: &Topology) {
         self.topology = TopologyFingerprint::of(topology);
         self.members.sync_with(topology);
@@ -148,8 +148,8 @@ impl Gossip {
         self.settings = settings.clamped();
     }
 
-    /// Raises this node's incarnation, because peers know of an incarnation that belonged to another process.
-    /// Does nothing unless `incarnation` is higher than the current one.
+    /// Raises this node's incarnation, which is necessary if peers know of a higher one that belonged to
+    /// another process. Does nothing unless `incarnation` is higher than the current one.
     pub fn set_incarnation(&mut self, incarnation: u64) {
         let own = &mut self.members.own_mut().heartbeat;
         if incarnation > own.incarnation {
@@ -166,8 +166,8 @@ impl Gossip {
         self.publish(now);
     }
 
-    /// Like [`Gossip::set_node_state`], but also pushes the state to up to [`ANNOUNCE_PEERS_MAX`] live peers without waiting
-    /// for a round. They piggyback it on their own messages.
+    /// Like [`Gossip::set_node_state`], but also pushes the state to up to [`ANNOUNCE_PEERS_MAX`] live peers
+    /// without waiting for a round. They piggyback it on their own messages.
     ///
     /// Use it for changes that peers must act on: shutdown, store failure, or a change of hint targets.
     pub fn announce(&mut self, now: MonoMicros, node_state: NodeState, effects: &mut Vec<GossipEffect>) {

@@ -80,7 +80,8 @@ pub struct NodeState {
     pub is_stopping: bool,
     /// The health of its store.
     pub store: StoreHealth,
-    /// Whether it serves no replica reads for some of its data until anti-entropy has completed.
+    /// Whether it may have lost data. It then serves no replica reads for the affected slots until
+    /// anti-entropy has completed.
     pub is_incomplete: bool,
     /// The address for Redis clients.
     pub client_addr: Endpoint,
@@ -104,8 +105,8 @@ pub struct NodeState {
     /// A lower bound on the timestamps of the rows that it holds for other nodes, with or without a hint
     /// ([`crate::tombstone_gc::retention`]), or `None` if not known yet. Published lazily.
     pub retention_floor: Option<Hlc>,
-    /// The members that it has seen down for longer than the grace period ([`crate::tombstone_gc::member_expiry`]), at
-    /// most [`VOTES_MAX`].
+    /// The members that it has seen down for longer than the grace period
+    /// ([`crate::tombstone_gc::member_expiry`]), at most [`VOTES_MAX`].
     pub expiry_votes: Vec<ExpiryVote>,
     /// Its progress in the current ring transition.
     pub progress: TransitionProgress,

@@ -38,7 +38,8 @@ pub(super) struct Peer {
     is_full: bool,
     /// The nodes for which the member holds hints.
     hint_targets: HintTargetSet,
-    /// Whether the member is not up but one newer heartbeat has been relayed. The next one marks it up.
+    /// Whether another node has relayed a new heartbeat of this member while it was not up. A second one
+    /// marks it up.
     has_relayed_heartbeat: bool,
 }
 

@@ -50,10 +50,10 @@ pub struct ArrivalWindow {
 /// One half of the window.
 #[derive(Clone, Copy, Debug, Default)]
 struct HalfWindow {
-    /// Number of gaps, at most [`HALF_WINDOW`].
+    /// Number of gaps, at most [`HALF_WINDOW_GAPS`].
     gaps: u16,
-    /// Sum of the gaps, in milliseconds. Fits [`HALF_WINDOW`] gaps of 10 one-minute intervals, the worst
-    /// case.
+    /// Sum of the gaps, in milliseconds. It cannot overflow: the worst case is [`HALF_WINDOW_GAPS`] gaps of
+    /// ten minutes each.
     sum_ms: u32,
 }
 

@@ -431,7 +431,7 @@ fn the_topology_is_sent_to_peers_that_differ_and_are_not_ahead() {
     let (at_a, at_b) = exchange(&mut nodes, 0, 1, START);
     assert!(at_a.contains(&GossipEffect::SendTopology { to: id(2) }));
     assert!(!at_b.iter().any(|effect| matches!(effect, GossipEffect::SendTopology { .. })));
-    // It is sent at most once per peer and round, and to at most three peers.
+    // It is sent at most once per peer per round, and to at most three peers.
     for peer in 1..6 {
         exchange(&mut nodes, peer, 0, START);
         exchange(&mut nodes, peer, 0, START);

@@ -1,10 +1,10 @@
 //! Hinted handoff (Dynamo, section 4.6): schedules and rate-limits the delivery of missed writes.
 //!
-//! The store keeps hints as a set of keys per target ([`gyre_storage::Hint`]). Each node runs one [`Replay`],
-//! which pages through the keys of every live target and has the coordinator send each key's newest record
-//! ([`replay`](crate::coordinator::Coordinator::replay)). Only after the target acknowledges does it delete
-//! the hint (unless the target missed a newer row in the meantime) and, if this node was only a fallback, the
-//! rows.
+//! The store keeps hints as a set of keys per target ([`gyre_storage::Hint`]). Each node runs one
+//! [`HintedHandoff`], which pages through the keys of every live target and has the coordinator send each
+//! key's newest record ([`replay`](crate::coordinator::Coordinator::replay)). Only after the target
+//! acknowledges does it delete the hint (unless the target missed a newer row in the meantime) and, if this
+//! node was only a fallback, the rows.
 //!
 //! A coordinator requests further hints for replicas that have not replied by its timeout. Rows held as a
 //! fallback are therefore replayed only after they have *settled*, when no such request can still arrive:
@@ -17,9 +17,9 @@
 //! number of other members (Cassandra divides its throttle in the same way). Failures cause exponential
 //! backoff. No replay state is persisted: a restarted node pages through the remaining hints.
 //!
-//! This is a state machine. The shell calls [`step`](Replay::step) periodically (see [`wait`](Replay::wait))
-//! and after each result, and performs the effects. Every effect except `Close` and `Open` names the method
-//! that takes its result.
+//! This is a state machine. The shell calls [`step`](HintedHandoff::step) periodically (see
+//! [`next_step_delay`](HintedHandoff::next_step_delay)) and after each result, and performs the effects. The
+//! documentation of each effect that has a result names the method that takes it.
 
 mod target;
 #[cfg(test)]
@@ -38,9 +38,9 @@ use crate::time::{MonoMicros, Now};
 use target::Target;
 
 /// Default replay rate in keys per second, both from one node to all targets and from all nodes to one
-/// target. Five nodes on two cores lost a quarter of their throughput while replaying 8,000 keys per second
-/// to one of them, so 2,000 costs about a sixteenth. A three-hour outage at 500 distinct keys per second is
-/// replayed within 45 minutes.
+/// target. In a benchmark with five nodes on two cores, replaying 8,000 keys per second to one of them cost a
+/// quarter of the throughput, so 2,000 costs about a sixteenth. A three-hour outage at 500 distinct keys per
+/// second is replayed within 45 minutes.
 pub const REPLAY_RATE_DEFAULT: u32 = 2_000;
 /// Default hint window: how long a node may be down before hints are no longer stored for it.
 pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
@@ -48,7 +48,7 @@ pub const HINT_WINDOW_DEFAULT: Duration = Duration::from_secs(3 * 3600);
 const PAGE_HINTS: usize = 256;
 /// Hints deleted per batch.
 const DROP_BATCH: usize = 64;
-/// The bucket holds one second's tokens divided by this, which limits the burst after a pause.
+/// The token bucket's capacity is `rate / BURST_DIVISOR` keys, which limits the burst after a pause.
 const BURST_DIVISOR: u64 = 10;
 /// Hints examined per step of an expiry pass.
 const EXPIRY_STEP_HINTS: usize = 1_000;
@@ -70,7 +70,7 @@ const TOKEN: u64 = 1_000_000;
 pub struct ReplayConfig {
     /// This node.
     pub node: NodeId,
-    /// The actor id for this node's counter cells.
+    /// The actor ID for this node's counter cells.
     pub actor: u64,
     /// Keys per second, both from this node to all targets and from all nodes to one target; at least 1.
     pub rate: u32,
@@ -103,7 +103,7 @@ pub struct DeliveredHint {
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplayEffect {
     /// Read a page of `target`'s hints ([`Store::hints_page`](gyre_storage::Store::hints_page)). Pass the
-    /// result to [`Replay::on_page`].
+    /// result to [`HintedHandoff::on_page`].
     ReadPage {
         /// The node that the hints are for.
         target: NodeId,
@@ -112,7 +112,7 @@ pub enum ReplayEffect {
         /// Maximum number of hints.
         limit: usize,
     },
-    /// Send the record of the hinted key to `target`. Pass the result to [`Replay::on_response`].
+    /// Send the record of the hinted key to `target`. Pass the result to [`HintedHandoff::on_response`].
     Replay {
         /// The recipient.
         target: NodeId,
@@ -120,8 +120,9 @@ pub enum ReplayEffect {
         hint: Hint,
     },
     /// Delete these hints ([`Store::drop_hints`](gyre_storage::Store::drop_hints)), then any records in
-    /// [`DeliveredHint::to_delete`] ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). Call [`Replay::on_dropped`]
-    /// afterward.
+    /// [`DeliveredHint::to_delete`]
+    /// ([`Store::delete_fallback_rows`](gyre_storage::Store::delete_fallback_rows)). Call
+    /// [`HintedHandoff::on_dropped`] afterward.
     Drop {
         /// The node that the hints are for.
         target: NodeId,
@@ -140,7 +141,8 @@ pub enum ReplayEffect {
         target: NodeId,
     },
     /// Run a step of a pass that deletes hints that are too old or whose target has left the ring
-    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to [`Replay::on_expiry_step`].
+    /// ([`Store::expire_hints`](gyre_storage::Store::expire_hints)). Pass the result to
+    /// [`HintedHandoff::on_expiry_step`].
     Expire {
         /// The position of the pass.
         pass: ExpiryPass,
@@ -182,7 +184,7 @@ pub struct Replay {
     targets: BTreeMap<NodeId, Target>,
     /// The target served last, for round-robin.
     last_served: NodeId,
-    /// Bucket level; one key costs [`TOKEN`].
+    /// Bucket level; one key costs [`TOKENS_PER_KEY`].
     tokens: u64,
     refilled_at: MonoMicros,
     started: MonoMicros,
@@ -205,7 +207,8 @@ enum ExpiryState {
 }
 
 impl Replay {
-    /// Creates an empty state. Every node is considered down since `now`, until [`peer_up`](Replay::peer_up).
+    /// Creates an empty state. Every node is considered down since `now`, until
+    /// [`peer_up`](HintedHandoff::peer_up).
     #[must_use]
     pub fn new(config: ReplayConfig, ring: Arc<Ring>, now: MonoMicros) -> Replay {
         Replay {
@@ -269,7 +272,7 @@ impl Replay {
         self.expire(now, stats, effects);
     }
 
-    /// The maximum delay before the next [`step`](Replay::step). Stepping earlier is harmless.
+    /// The maximum delay before the next [`step`](HintedHandoff::step). Stepping earlier is harmless.
     #[must_use]
     pub fn wait(&self) -> Duration {
         let is_busy =
@@ -292,7 +295,8 @@ impl Replay {
         self.target(target).on_response(now, replayed);
     }
 
-    /// Handles the completion of [`ReplayEffect::Drop`]. If the deletion failed, the hints are replayed again.
+    /// Handles the completion of [`ReplayEffect::Drop`]. If the deletion failed, the hints are replayed
+    /// again.
     pub fn on_dropped(&mut self, target: NodeId) {
         self.target(target).on_dropped();
     }
@@ -326,7 +330,8 @@ impl Replay {
         stats.iter().map(status).collect()
     }
 
-    /// Whether the record may be deleted: this node was only a fallback, and has no counter or sibling cell in it.
+    /// Whether the record may be deleted: this node was only a fallback, and has no counter or sibling cell
+    /// in it.
     fn may_delete(&self, hint: &Hint, record: &Record) -> bool {
         let (node, actor) = (self.config.node, self.config.actor);
         let is_fallback = !self.ring.members().is_empty() && !self.ring.is_replica(node, hint.key().slot());

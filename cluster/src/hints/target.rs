@@ -29,7 +29,7 @@ pub(super) struct Target {
     /// Number of hints in the store.
     keys: u64,
     queue: VecDeque<Hint>,
-    /// Cursors of the queued page and of the next page: each starts after this hint.
+    /// Cursors of the queued page and of the next page. A page starts after the hint in its cursor.
     page_after: Option<Hint>,
     next_after: Option<Hint>,
     is_reading: bool,
@@ -101,7 +101,7 @@ impl Target {
         self.in_flight > 0 || self.is_reading || self.is_dropping || (self.is_up && self.keys > 0)
     }
 
-    /// Does not reset the backoff, so a flapping link counts as repeated failures.
+    /// Marks the target up. This does not reset the backoff, so a flapping link counts as repeated failures.
     pub(super) fn set_up(&mut self) {
         self.is_up = true;
     }

@@ -33,7 +33,7 @@ fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(WALL << 16 | hlc), node: 9 }
 }
 
-/// A [`Replay`], its store, and the records that each target has received.
+/// A [`HintedHandoff`], its store, and the records that each target has received.
 struct World {
     handoff: Replay,
     store: Store,

@@ -29,7 +29,8 @@ impl<'a> Message<'a> {
         if reader.bytes.is_empty() { Ok(message) } else { Err(DecodeError::Malformed) }
     }
 
-    /// The request ID of the message that starts with `bytes`, if it is a kind of request that may be large.
+    /// The request ID of the message that starts with `bytes`, if the message is a type of request that may
+    /// be large.
     pub fn large_request_id(bytes: &[u8]) -> Option<RequestId> {
         Message::request_id_if_kind(
             bytes,
@@ -45,7 +46,8 @@ impl<'a> Message<'a> {
         )
     }
 
-    /// The request ID of the message that starts with `bytes`, if it is a kind of reply that may be large.
+    /// The request ID of the message that starts with `bytes`, if the message is a type of reply that may be
+    /// large.
     pub fn large_reply_id(bytes: &[u8]) -> Option<RequestId> {
         Message::request_id_if_kind(bytes, &[kind::FOUND, kind::RMW_RESULT, kind::SCANNED, kind::RPC_REPLY])
     }
@@ -55,7 +57,7 @@ impl<'a> Message<'a> {
         rest.first_chunk().map(|request| RequestId(u64::from_le_bytes(*request)))
     }
 
-    /// Whether `bytes` start with the kind of a [`Message::Ping`] or [`Message::Pong`].
+    /// Whether `bytes` start with the kind byte of a [`Message::Ping`] or [`Message::Pong`].
     pub fn is_ping_or_pong(bytes: &[u8]) -> bool {
         matches!(bytes.first(), Some(&(kind::PING | kind::PONG)))
     }
@@ -233,7 +235,8 @@ impl<'a> Reader<'a> {
                 (Cell::Patch, Body::Value(patch))
             }
             string => {
-                // The rotation moves any other flag above the form's bits, which yields an invalid form code.
+                // The rotation leaves any other flag above the two bits of the string encoding, which yields
+                // an invalid code.
                 let form = StringEncoding::from_code((string & !flag::EXPIRY).rotate_right(flag::FORM_SHIFT));
                 (Cell::Register, Body::string(self.rest(), form.ok_or(DecodeError::Malformed)?))
             }
@@ -241,7 +244,7 @@ impl<'a> Reader<'a> {
         Ok((Row { key, cell, version, expiry, body }, hints))
     }
 
-    /// The rest of the message, as `read` decodes it.
+    /// Decodes the rest of the message with `read`, which must consume all of it.
     fn decode_rest<T>(
         &mut self,
         read: impl FnOnce(&mut wire::Reader<'a>) -> Result<T, Malformed>,
@@ -250,7 +253,7 @@ impl<'a> Reader<'a> {
         read(&mut reader).ok().filter(|_| reader.end().is_ok()).ok_or(DecodeError::Malformed)
     }
 
-    /// Reads the hint targets. The flag promises at least one.
+    /// Reads the hint targets. If the hint flag is set, there must be at least one.
     fn hint_targets(&mut self) -> Result<HintTargets<'a>, DecodeError> {
         let count = usize::from(self.u8()?);
         let (ids, _) = self.take(count * 8)?.as_chunks::<8>();

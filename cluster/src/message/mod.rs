@@ -31,7 +31,7 @@
 //! | 25 | AntiEntropy | payload |
 //! | 27 | InProgress | request |
 //! | 28 | RoutingEpoch | epoch |
-//! | 29 | Superseded | request, by a read-modify-write 0 ∣ 1 |
+//! | 29 | Superseded | request, whether by a read-modify-write 0 ∣ 1 |
 //! | 30 | Cas | request, request time, expected digest, mode 0 ∣ 1 ∣ 2, is strict 0 ∣ 1, then as Apply from the flags on |
 //! | 31 | Conflict | request |
 //! | 32 | CasPrepared | request, the replica's ID for the prepared row |
@@ -55,6 +55,8 @@
 //! A key is encoded as its database (1 byte), its length (4 bytes), its bytes and, for a projection, the
 //! requested element IDs. Kinds are never reused. During a rolling upgrade a node may receive unknown kinds,
 //! which [`DecodeError::UnknownKind`] distinguishes from corruption.
+//!
+//! The coordinator handles most messages. The others are handled by the *shell*, the I/O layer around it.
 
 mod decode;
 mod encode;
@@ -95,12 +97,12 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// The level of a read alone.
+    /// The read consistency level with the quorum mode.
     pub const fn read_level(self) -> Level {
         Level { consistency: self.read, quorums: self.quorums }
     }
 
-    /// The level of a write alone.
+    /// The write consistency level with the quorum mode.
     pub const fn write_level(self) -> Level {
         Level { consistency: self.write, quorums: self.quorums }
     }
@@ -112,13 +114,13 @@ impl From<(Consistency, Consistency)> for Levels {
     }
 }
 
-/// The nodes that miss a row; the node that stores the row also stores a hint for each. At most
+/// The replicas to which a row is not sent. The node that stores the row also stores a hint for each. At most
 /// [`PREFERENCE_LIST_LEN_MAX`], usually none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HintTargets<'a>(&'a [[u8; 8]]);
 
 impl<'a> HintTargets<'a> {
-    /// No node misses the row.
+    /// No hints are needed.
     pub const NONE: HintTargets<'static> = HintTargets(&[]);
 
     /// Wraps little-endian node IDs. Returns `None` if there are more than [`PREFERENCE_LIST_LEN_MAX`].
@@ -144,12 +146,13 @@ impl<'a> HintTargets<'a> {
 /// How a replica handles a compare-and-set request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CasMode {
-    /// Store the row, because one acceptance decides it.
+    /// Store the row at once, because this replica and the primary form a majority.
     Store = 0,
-    /// Only prepare the row until a [`Message::CasDecision`] commits it. The reply is [`Message::CasPrepared`].
+    /// Only prepare the row until a [`Message::CasDecision`] commits it. The reply is
+    /// [`Message::CasPrepared`].
     Prepare = 1,
-    /// Like `Store`, for a row that is proposed again. The primary holds no lock, so the request may wait for
-    /// any lock holder without risking deadlock.
+    /// Like `Store`, for a row that is proposed again after an unknown outcome. The primary holds no lock, so
+    /// the request may wait for any lock holder without risking deadlock.
     Resolve = 2,
 }
 
@@ -167,8 +170,8 @@ pub enum Reason {
     Busy,
     /// The replica holds the intent of a transaction whose outcome it cannot learn. Nothing was applied.
     InDoubt,
-    /// By its own ring, the node is not a replica of the key, or the request arrived too late. Nothing was
-    /// applied.
+    /// According to its own ring, the node is not a replica of the key, or the request arrived too late.
+    /// Nothing was applied.
     NotReplica,
     /// The primary of an RMW saw too few live replicas. Nothing was applied.
     Unavailable {
@@ -196,7 +199,8 @@ impl Reason {
     pub const LOCAL_DISK_FULL: Reason = Reason::DiskFull { needed: 1, with_space: 0 };
 }
 
-/// A range of ring-position prefixes (`from` inclusive, `end` exclusive, 0 to 2^32) to scan, and the page's bounds.
+/// A range of ring-position prefixes (`from` inclusive, `end` exclusive, 0 to 2^32) to scan, and the page's
+/// bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanRange {
     pub db: u8,
@@ -217,12 +221,12 @@ pub enum Message<'a> {
     Apply {
         request: RequestId,
         row: Row<'a>,
-        /// Replicas that miss the row. The receiver stores a hint for each, in the same batch.
+        /// Replicas to which the row is not sent. The receiver stores a hint for each, in the same batch.
         hints: HintTargets<'a>,
     },
     /// The row, or the repair, is in the store, as durable as its fsync policy makes it.
     Applied { request: RequestId },
-    /// Like `Applied`, but the row may be superseded: the key may already have had a newer string.
+    /// Like `Applied`, but the row may be superseded: the key may already have had a newer value.
     Superseded {
         request: RequestId,
         /// Whether the newer write may be an RMW that has missed the row.
@@ -241,7 +245,7 @@ pub enum Message<'a> {
         quorums: Quorums,
         row: Row<'a>,
     },
-    /// Conflict: the record does not have the expected digest, and nothing was stored.
+    /// The record does not have the expected digest, and nothing was stored.
     Conflict { request: RequestId },
     /// The row is prepared and its key locked, for a limited time.
     CasPrepared {
@@ -249,22 +253,26 @@ pub enum Message<'a> {
         /// The ID by which the [`Message::CasDecision`] must refer to the row.
         prepared_id: RequestId,
     },
-    /// Commit or abort the prepared row of a [`Message::CasPrepared`]. A commit is answered by [`Message::Applied`]
-    /// or [`Message::Failed`]; an abort is not answered.
+    /// Commit or abort the prepared row of a [`Message::CasPrepared`]. A commit is answered by
+    /// [`Message::Applied`] or [`Message::Failed`]; an abort is not answered.
     CasDecision { request: RequestId, prepared_id: RequestId, is_commit: bool },
-    /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction only reads. Answered by
-    /// [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by [`Message::Failed`].
+    /// Validate this encoded [`Intent`](crate::transaction::Intent), and persist it unless the transaction
+    /// only reads. Answered by [`Message::Prepared`], by [`Message::Conflict`] if a key has changed, or by
+    /// [`Message::Failed`].
     Prepare { request: RequestId, bytes: &'a [u8] },
     /// The keys are unchanged since the transaction read them, and remain so until it is decided.
     Prepared { request: RequestId },
-    /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not answered.
+    /// Discard the intent of the [`Message::Prepare`] that was sent as `request`, or stop preparing it. Not
+    /// answered.
     Cancel { request: RequestId, transaction: TransactionId },
-    /// A step toward the decision of a transaction. Answered by [`Message::Voted`] or [`Message::Failed`].
+    /// A Paxos request about the outcome of a transaction. Answered by [`Message::Voted`] or
+    /// [`Message::Failed`].
     Paxos {
         request: RequestId,
         transaction: TransactionId,
         step: PaxosRequest,
-        /// For a receiver that has no record yet. The coordinator sends none: it addresses only participants that have prepared.
+        /// Lets a receiver create its transaction record. The coordinator sends `None`, because it addresses
+        /// only participants that have prepared, which have a record already.
         members: Option<Members>,
     },
     /// The reply to a [`Message::Paxos`].
@@ -278,7 +286,7 @@ pub enum Message<'a> {
     /// The record of a key.
     Found {
         request: RequestId,
-        /// The record, perhaps absent.
+        /// The record, which is absent if the replica does not have the key.
         record: Record,
     },
     /// Send the digest of the record of this key. Answered by [`Message::DigestReply`].
@@ -301,8 +309,8 @@ pub enum Message<'a> {
     Rmw {
         request: RequestId,
         key: KeyRef<'a>,
-        /// When the sender stops waiting, in the members' agreed time. The receiver does not start the RMW
-        /// after that.
+        /// When the sender stops waiting, in the cluster's [agreed time](crate::clock::agreement). The
+        /// receiver does not start the RMW after that.
         deadline: UnixMillis,
         /// The sender's clock when the RMW was requested.
         requested_at: Hlc,
@@ -314,8 +322,8 @@ pub enum Message<'a> {
         levels: Levels,
         rmw: Rmw<'a>,
     },
-    /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash. Not
-    /// answered.
+    /// Primary failover: from now on, reject the RMWs requested up to `requested_at` on keys with this hash.
+    /// Not answered.
     Failover { key_hash: u64, requested_at: Hlc },
     /// Graceful shutdown of this link. The sender has not started, and will not start, any
     /// [`Message::Rmw`] that it has not answered yet.
@@ -323,13 +331,13 @@ pub enum Message<'a> {
     /// The outcome of an RMW.
     RmwResult {
         request: RequestId,
-        /// How far its row is replicated; `None` if it wrote nothing.
+        /// How many replicas have acknowledged its row; `None` if it wrote nothing.
         receipt: Option<Receipt>,
         /// The reply, or the error that the key's record caused.
         result: Result<RmwReply, RmwError>,
     },
-    /// Progress notice: the request is queued behind others or waits for the disk, and these are making
-    /// progress. The reply follows later.
+    /// Progress notice: the request is queued behind others or waits for the disk, and that queue or disk is
+    /// making progress. The reply follows later.
     InProgress { request: RequestId },
     /// The request failed.
     Failed { request: RequestId, reason: Reason },
@@ -353,7 +361,7 @@ pub enum Message<'a> {
         /// Indexed by database number; later databases have no keys.
         counts: Vec<KeyCount>,
     },
-    /// Send your clock. Answered by [`Message::ClockReply`].
+    /// Send the current clock value. Answered by [`Message::ClockReply`].
     ClockRead { request: RequestId },
     /// The sender's clock, which is past every version that it has assigned or seen.
     ClockReply { request: RequestId, clock: Hlc },
@@ -366,22 +374,22 @@ pub enum Message<'a> {
     },
     /// The flush version is durable.
     Flushed { request: RequestId },
-    /// The sender's topology document ([`crate::topology`]). For the shell, not for the coordinator.
+    /// The sender's topology document ([`crate::topology`]). Handled by the shell.
     Topology { bytes: &'a [u8] },
-    /// A cluster bootstrap message ([`crate::bootstrap`]). For the shell, not for the coordinator.
+    /// A cluster bootstrap message ([`crate::bootstrap`]). Handled by the shell.
     Bootstrap { bytes: &'a [u8] },
-    /// A gossip message ([`crate::gossip`]). For the shell, not for the coordinator.
+    /// A gossip message ([`crate::gossip`]). Handled by the shell.
     Gossip { bytes: &'a [u8] },
-    /// A message of an anti-entropy session ([`crate::repair`]). For the shell, not for the coordinator.
+    /// A message of an anti-entropy session ([`crate::repair`]). Handled by the shell.
     AntiEntropy { bytes: &'a [u8] },
-    /// A replica's tombstone GC status ([`crate::tombstone_gc`]). For the shell, not for the coordinator.
+    /// A replica's tombstone GC status ([`crate::tombstone_gc`]). Handled by the shell.
     TombstoneGc { bytes: &'a [u8] },
-    /// A Paxos message about a ring transition ([`crate::paxos`]). For the shell, not for the coordinator.
+    /// A Paxos message about a ring transition ([`crate::paxos`]). Handled by the shell.
     RingPaxos { bytes: &'a [u8] },
-    /// The sender's reads of keys whose primary is the receiver ([`crate::evict`]). For the shell, not for
-    /// the coordinator.
+    /// The sender's read counts for keys whose primary is the receiver ([`crate::evict`]). Handled by the
+    /// shell.
     KeyUsage { bytes: &'a [u8] },
-    /// Send the keys that have changed on your node. Answered by [`Message::Changes`].
+    /// Send the keys that have changed on the receiving node. Answered by [`Message::Changes`].
     ChangesRequest {
         /// The time of the request by the sender's clock, echoed in the reply.
         requested_at: MonoMicros,
@@ -397,15 +405,15 @@ pub enum Message<'a> {
         process: u64,
         changes: KeyChanges,
     },
-    /// A pub/sub message ([`crate::pubsub`]). For the shell, not for the coordinator. Answered by
-    /// [`Message::RpcReply`], unless the request is [`RequestId::NONE`].
+    /// A pub/sub message ([`crate::pubsub`]). Handled by the shell. Answered by [`Message::RpcReply`], unless
+    /// the request is [`RequestId::NONE`].
     PubSub { request: RequestId, bytes: &'a [u8] },
-    /// Run these commands as one transaction, for a client of the sender. For the shell, not for the coordinator.
-    /// Answered by [`Message::RpcReply`].
+    /// Run these commands as one transaction, for a client of the sender. Handled by the shell. Answered by
+    /// [`Message::RpcReply`].
     RunTransaction { request: RequestId, bytes: &'a [u8] },
     /// The reply to a [`Message::PubSub`] or a [`Message::RunTransaction`].
     RpcReply { request: RequestId, bytes: &'a [u8] },
-    /// A liveness probe. For the shell, not for the coordinator.
+    /// A liveness probe. Handled by the shell.
     Ping {
         /// Echoed in the reply.
         nonce: u64,
@@ -417,7 +425,7 @@ pub enum Message<'a> {
         /// The sender's clock; `None` from a node of an older version.
         reading: Option<ClockReading>,
     },
-    /// All further requests of the sending worker on this link are routed by the plan of this epoch or a
+    /// All further requests of the sending worker on this link are routed by the ring of this epoch or a
     /// later one.
     RoutingEpoch {
         /// The epoch ([`crate::topology::Plan::routed_since`]).
@@ -433,7 +441,8 @@ pub enum Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// The key that is read immediately to serve the message. An RMW defers its read, so it has none.
+    /// The key that the receiver reads immediately to serve the message. `None` for an RMW, which reads
+    /// later.
     pub fn key_read(&self) -> Option<KeyRef<'a>> {
         match self {
             Message::Read { key, .. } | Message::Digest { key, .. } => Some(*key),
@@ -547,9 +556,9 @@ pub(crate) mod flag {
     pub(crate) const COUNTER: u8 = 8;
     pub(crate) const HINT: u8 = 16;
     pub(crate) const SIBLINGS: u8 = 32;
-    /// The two highest bits are the form of a value.
+    /// The two highest bits are the code of a value's [`StringEncoding`](gyre_storage::StringEncoding).
     pub(crate) const FORM_SHIFT: u32 = 6;
-    /// The form code that marks an element patch instead of a form.
+    /// The value of those two bits that marks an element patch instead of a string encoding.
     pub(crate) const PATCH: u8 = 192;
 }
 

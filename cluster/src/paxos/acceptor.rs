@@ -1,8 +1,9 @@
 //! The Paxos acceptor: the promised ballot and accepted value of one disk, and their persistent encoding.
 //!
 //! ```text
-//! format: u8 = 1 | epoch: u64 | promised: ballot | accepted: option of { ballot | value }        as in the messages
+//! format: u8 = 1 | epoch: u64 | promised: ballot | accepted: option of { ballot | value }
 //! ```
+//! Ballots and values are encoded as in the Paxos messages.
 
 use super::message::{AcceptedValue, EpochBallot, PaxosRejection, accepted, put_accepted};
 use crate::wire::{Malformed, Reader, put_option};

@@ -5,7 +5,7 @@
 //!                                | 2 PROMISE   disk: u64 | option of { ballot | value }
 //!                                | 3 ACCEPT    value
 //!                                | 4 ACCEPTED  disk: u64
-//!                                | 5 REJECTED  1 PROMISED ballot, 2 NO VOTE, 3 INVALID text
+//!                                | 5 REJECTED  1 PROMISED ballot, 2 NOT A VOTER, 3 INVALID text
 //!                                | 6 BEHIND
 //! ballot = round, clock, node: u64        value = length: u32 | bytes        little-endian
 //! ```
@@ -22,7 +22,7 @@ pub const REASON_BYTES_MAX: usize = 256;
 /// A Paxos ballot number. Ballots are totally ordered, and unique because versions are unique.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EpochBallot {
-    /// Greater than the round of every ballot that caused this proposer a rejection in this epoch. A proposer
+    /// Greater than the round of every ballot that has preempted this proposer in this epoch. A proposer
     /// can thus outbid a clock that was far ahead without issuing a future timestamp itself.
     pub round: u64,
     /// The start time of the ballot, and the proposer's node ID.

@@ -21,11 +21,11 @@
 //!
 //! # Caller's obligations
 //! - Timestamp each proposal with the hybrid logical clock, which never repeats, even across restarts.
-//! - Perform [`PaxosEffect::Save`], and call [`Paxos::saved`] once the write is *durable*. Replies are withheld
-//!   until then. Only one save is in flight at a time, so saves cannot be reordered.
-//! - When a value is decided, persist the resulting topology, [`Paxos::enter_epoch`] the next epoch, and notify
-//!   the other nodes. This module does not disseminate decisions. It only reports lagging nodes
-//!   ([`PaxosEffect::SendTopology`]).
+//! - Perform [`PaxosEffect::Save`], and call [`Paxos::on_saved`] once the write is *durable*. Replies are
+//!   withheld until then. Only one save is in flight at a time, so saves cannot be reordered.
+//! - When a value is decided, persist the resulting topology, call [`Paxos::enter_epoch`] with the next
+//!   epoch, and notify the other nodes. This module does not disseminate decisions. It only reports lagging
+//!   nodes ([`PaxosEffect::SendTopology`]).
 //! - Retry failed proposals. Dueling proposers can outbid each other forever, so stagger the retries.
 //! - Choose a new disk ID when the data is lost, corrupted, or older than the state from which the node has
 //!   already replied ([`crate::incarnation`]).
@@ -60,7 +60,7 @@ pub struct Voter {
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PaxosEffect {
-    /// Durably replace the acceptor's metadata record with these bytes, then call [`Paxos::saved`].
+    /// Durably replace the acceptor's metadata record with these bytes, then call [`Paxos::on_saved`].
     Save(Vec<u8>),
     /// Send the message; drop it if there is no link.
     Send {
@@ -108,11 +108,11 @@ pub struct Paxos {
 }
 
 impl Paxos {
-    /// Starts Paxos on `me` for `epoch`, with `voters` as the acceptors. `saved` is the last persisted
+    /// Starts Paxos on `me` for `epoch`, with `voters` as the acceptors. `saved_state` is the last persisted
     /// acceptor state.
     ///
     /// # Errors
-    /// [`Malformed`] if `saved` is corrupt. The vote is then lost, as if the disk had been lost.
+    /// [`Malformed`] if `saved_state` is corrupt. The vote is then lost, as if the disk had been lost.
     pub fn start(
         me: Voter,
         epoch: u64,
@@ -174,8 +174,8 @@ impl Paxos {
         }
     }
 
-    /// Handles a message from an authenticated peer. `validate` validates a proposed value against this node's
-    /// knowledge, and returns the reason if it is invalid.
+    /// Handles a message from an authenticated peer. `validate` checks a proposed value against this node's
+    /// view of the cluster, and returns the reason if it is invalid.
     pub fn receive(
         &mut self,
         from: NodeId,
@@ -262,7 +262,7 @@ impl Paxos {
         }
     }
 
-    /// Sends a request to every acceptor that has not yet granted the current phase.
+    /// Sends a request to every acceptor that has not yet acknowledged the current phase.
     fn broadcast(&mut self, body: &PaxosBody, effects: &mut Vec<PaxosEffect>) {
         let Some(proposal) = &self.proposal else { return };
         let ballot = proposal.ballot;

@@ -40,7 +40,7 @@ pub(super) struct Proposal {
     pub(super) deadline: MonoMicros,
     /// The ballot in which `value` was previously accepted, if it was adopted.
     adopted_ballot: Option<EpochBallot>,
-    /// Whether a majority has promised. From then on, `granted` counts acceptances.
+    /// Whether a majority has promised. From then on, `acknowledged` counts acceptances.
     has_promises: bool,
     granted: BTreeSet<NodeId>,
     rejected: BTreeMap<NodeId, PaxosRejection>,
@@ -52,6 +52,7 @@ impl Proposal {
         Proposal { ballot, value, deadline, adopted_ballot: None, has_promises: false, granted, rejected }
     }
 
+    /// Handles a promise from `from`.
     pub(super) fn promised(
         &mut self,
         from: NodeId,
@@ -85,11 +86,13 @@ impl Proposal {
         }
     }
 
+    /// Handles an acceptance from `from`.
     pub(super) fn accepted(&mut self, from: NodeId, majority: usize) -> Next {
         self.granted.insert(from);
         if self.granted.len() >= majority { Next::Decided } else { Next::Wait }
     }
 
+    /// Handles a rejection from `from`. `voters` is the number of acceptors.
     pub(super) fn rejected(
         &mut self,
         from: NodeId,
@@ -105,7 +108,8 @@ impl Proposal {
         if voters.saturating_sub(self.rejected.len()) < majority { Next::Failed } else { Next::Wait }
     }
 
-    /// Whether `node` has granted the current phase, and so need not be asked again.
+    /// Whether `node` has acknowledged the current phase (promised or accepted), and so need not be asked
+    /// again.
     pub(super) fn has_granted(&self, node: NodeId) -> bool {
         self.granted.contains(&node)
     }

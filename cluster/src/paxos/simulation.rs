@@ -225,8 +225,8 @@ impl World {
         }
     }
 
-    /// Whether losing `disk_id` leaves an intact majority in every acceptor set that still matters: those of
-    /// epochs that some node has yet to learn, and those proposed for the next epoch.
+    /// Whether losing `lost_disk` leaves an intact majority in every acceptor set that still matters: those
+    /// of epochs that some node has yet to learn, and those proposed for the next epoch.
     fn can_lose(&self, disk_id: Voter) -> bool {
         let known = self.nodes.iter().map(|node| usize::try_from(node.epoch).unwrap()).min().unwrap();
         let open = self.decided.len() as u64;

@@ -16,7 +16,8 @@ pub enum PubSubMessage<'a> {
     ResyncEnd { epoch: u64, worker: u16, workers: u16 },
     /// A barrier: reply with [`PubSubResponse::Done`] after applying all earlier announcements.
     Barrier,
-    /// Forward the message to all subscribers. The reply is [`PubSubResponse::Number`], the number of recipients.
+    /// Forward the message to all subscribers. The reply is [`PubSubResponse::Number`], the number of
+    /// recipients.
     Publish { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
     /// Deliver the message to local subscribers. The reply, if requested, is [`PubSubResponse::Done`].
     Deliver { kind: SubscriptionKind, channel: &'a [u8], payload: &'a [u8] },
@@ -83,7 +84,7 @@ impl<'a> PubSubMessage<'a> {
         out
     }
 
-    /// Decodes a step that occupies all of `bytes`.
+    /// Decodes a message that occupies all of `bytes`.
     pub fn decode(bytes: &'a [u8]) -> Result<PubSubMessage<'a>, Malformed> {
         let mut reader = Reader::new(bytes);
         let code = reader.u8()?;

@@ -135,7 +135,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers the next step on a link.
+    /// Delivers the next message on a link.
     fn deliver_next(&mut self, from: u64, worker: u16, to: u64) -> bool {
         let Some(link) = self.links.get_mut(&(NodeId(from), worker, NodeId(to))) else { return false };
         let Some(bytes) = link.messages.pop_front() else { return false };

@@ -4,30 +4,31 @@
 //! request   1 | id varint | work
 //!   work      1 digests         count u16 × { range | parts u8 }
 //!             2 keys            count u16 × range
-//!             3 fetch           count u16 × want
+//!             3 fetch           count u16 × key request
 //!             4 merge           count u16 × entry
 //!             5 mark            count u16 × { slot u16 | clock u64 }
 //!             6 bucket digests  range | hash u64
 //!             7 elements        range | hash u64 | buckets u16 | count u16 × bucket u16 | element
 //! reply     2 | id varint | process id u64 | clock u64 | result
 //!   result    1 digests         count u16 × { keys varint | sum u64, if there are keys }
-//!             2 keys            cursor | count u16 × { count u16 × { hash u64 | digest u64 | version | is large u8 } }
-//!             3 records         cursor | count u16 × entry
+//!             2 keys            page end | count u16 × { count u16 × key entry }
+//!             3 records         page end | count u16 × entry
 //!             4 merged          count u16 × u16
 //!             5 marked
 //!             6 bucket digests  count u16 × sum u64
 //!             7 elements        (0 ∣ 1 | element) | count u16 × entry, one at most
 //! rejected  3 | id varint | reason u8
 //! verified  4 | process id u64 | clock u64 | count u16 × { first slot u16 | last slot u16 }
-//! wanted    5 | count u16 × { first slot u16 | last slot u16 }
-//! compare   6 | count u16 × { first slot u16 | last slot u16 }
+//! session   5 | count u16 × { first slot u16 | last slot u16 }
+//! repair    6 | count u16 × { first slot u16 | last slot u16 }
 //! ```
 //!
 //! - A range is two varints: the gap from the end of the previous range in the message (modulo 2^32; from 0
 //!   for the first), and the length.
-//! - A want is `range | count u16 × hash u64`.
+//! - A key request is `range | count u16 × hash u64`.
 //! - An element is an element ID: `kind u8 | u128 BE`.
-//! - A cursor is `0`, or `1 | index u16 | prefix varint`.
+//! - A key entry is `hash u64 | digest u64 | version | is large u8`.
+//! - A page end is `0`, or `1 | index u16 | prefix varint`.
 //! - An entry is the database, then the key and the record, each as a varint length followed by the bytes.
 //!
 //! Varints are LEB128, and fixed-width integers are little-endian.
@@ -66,14 +67,15 @@ pub enum RepairRejection {
 pub enum RepairMessage {
     /// Requests one step. The reply is [`RepairMessage::Response`] or [`RepairMessage::Rejected`].
     Request {
-        /// Request id, chosen by the requester and echoed in the reply.
+        /// Request ID, chosen by the requester and echoed in the reply.
         id: u64,
         work: RepairWork,
     },
     /// The result of a step.
     Response {
         id: u64,
-        /// The id of the replying process. It changes on every restart, in which the node may have lost rows.
+        /// The ID of the replying process. It changes on every restart, because the node may then have lost
+        /// rows.
         process_id: u64,
         /// The peer's hybrid logical clock at the start of the step.
         clock: Hlc,
@@ -81,10 +83,10 @@ pub enum RepairMessage {
     },
     /// The step was rejected or failed.
     Rejected { id: u64, reason: RepairRejection },
-    /// These slots have been synchronized: both sides now hold everything that either held at `clock`, by
-    /// both of their clocks.
+    /// These slots have been synchronized: both sides now hold everything that either held at `clock`, which
+    /// is the lower of their two clocks.
     Verified {
-        /// The id of the receiver's process that took part.
+        /// The ID of the receiver's process that took part.
         process_id: u64,
         /// When the comparison started.
         clock: Hlc,
@@ -287,7 +289,7 @@ fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|&number| put_u64(out, number));
 }
 
-/// Decodes a `KeyRequest` of at most `left` hashes, and subtracts their number from `left`.
+/// Decodes a `KeyRequest` of at most `remaining` hashes, and subtracts their number from `remaining`.
 fn read_key_request(
     reader: &mut Reader<'_>,
     ranges: &mut RangeCodec,

@@ -12,17 +12,17 @@
 //! by node. A sum does not resist keys chosen so that their hashes cancel, but an attacker able to write such
 //! keys could also delete them.
 //!
-//! A hash of both node ids selects the *initiator* of each pair. The other node [serves](serve) individual
+//! A hash of both node IDs selects the *initiator* of each pair. The other node [serves](serve) individual
 //! steps statelessly. A pair thus runs one session at a time, and the initiator's state is bounded by the
-//! ranges of one descent and the records of one step. A [session](session) processes the slots in portions.
-//! A completed portion stays verified if a later one fails, and across restarts ([`VerifiedTimes`]). One token
-//! bucket per node limits both initiated and served steps.
+//! ranges along one depth-first path and the records of one step. A [session](session) processes the slots in
+//! *portions*, which are groups of limited size. A completed portion stays verified if a later one fails, and
+//! across restarts ([`VerifiedTimes`]). One token bucket per node limits both initiated and served steps.
 //!
-//! Marked slots that this node does not replicate are [handled separately](orphan_handoff): it was the fallback for
-//! all of their replicas.
+//! A node may also have marked slots that it does not replicate, because it acted as a fallback for their
+//! replicas. Those are [handled separately](orphan_handoff).
 //!
-//! This is a state machine. The shell calls [`step`](Repair::step) periodically (see [`wait`](Repair::wait)),
-//! passes in messages and results, and performs the effects.
+//! This is a state machine. The shell calls [`step`](Repair::step) periodically (see
+//! [`next_step_delay`](Repair::next_step_delay)), passes in messages and results, and performs the effects.
 
 mod block_order;
 mod compare;
@@ -80,9 +80,9 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct RepairConfig {
     /// This node.
     pub node: NodeId,
-    /// The id of this process. It changes on every restart.
+    /// The ID of this process. It changes on every restart.
     pub process_id: u64,
-    /// The actor id for this node's counter cells.
+    /// The actor ID for this node's counter cells.
     pub actor: u64,
     /// Interval between the sessions of a pair. If zero, sessions run only on request and for slots marked
     /// for repair.
@@ -129,8 +129,8 @@ pub enum RepairEffect {
         /// The encoded [`RepairMessage`].
         bytes: Vec<u8>,
     },
-    /// Run this step against the local store, on a thread that may block ([`RepairWork::run`]). Pass the result to
-    /// [`Repair::on_work_done`].
+    /// Run this step against the local store, on a thread that may block ([`RepairWork::run`]). Pass the
+    /// result to [`Repair::on_work_done`].
     Work {
         /// Identifies the result.
         work_id: WorkId,
@@ -160,8 +160,8 @@ pub enum RepairEffect {
 struct Mark {
     /// The stored value of the mark.
     clock: Hlc,
-    /// When this value was first read, by the hybrid logical and the monotonic clock. The rows that caused
-    /// the mark were stored earlier.
+    /// When this value was first read, according to the hybrid logical clock and to the monotonic clock. The
+    /// rows that caused the mark were stored earlier.
     seen: Hlc,
     seen_at: MonoMicros,
 }
@@ -176,7 +176,8 @@ pub struct Repair {
     pairs: BTreeMap<NodeId, Pair>,
     /// Live peers, whether or not they share slots with this node.
     up: BTreeSet<NodeId>,
-    /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so no handoff waits for them.
+    /// Expired members ([`crate::topology::MemberExpiry`]). They will rejoin empty, so no handoff waits for
+    /// them.
     expired_members: BTreeSet<NodeId>,
     verified: VerifiedTimes,
     /// The verified times last persisted, and those being persisted.

@@ -1,4 +1,5 @@
-//! Handoff of orphaned rows: handles slots that are marked for repair on a node that does not replicate them.
+//! Handoff of orphaned rows: the rows of slots that are marked for repair on a node that does not replicate
+//! those slots.
 //!
 //! Such a mark arises when the node was a fallback for replicas that were down and had no space for hints, or
 //! when it coordinated a write and no node could be asked to hold a hint. Its rows may then exist nowhere
@@ -25,8 +26,9 @@ use crate::actor::has_own_cell;
 use crate::node::NodeId;
 use crate::time::MonoMicros;
 
-/// Timeout of a handoff, renewed whenever records or marks are sent; and the pause after a failure.
+/// Timeout of a handoff, renewed whenever records or marks are sent.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause after a failed handoff.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -39,12 +41,12 @@ enum HandoffStep {
     Load {
         requests: Vec<KeyRequest>,
     },
-    /// Sending the records to the replica at index `to`.
+    /// Sending the records to the replica at `replica_index`.
     Send {
         entries: Vec<KeyRecord>,
         to: usize,
     },
-    /// Having the replica at index `to` mark the slots.
+    /// Having the replica at `replica_index` mark the slots.
     Mark {
         to: usize,
     },
@@ -203,7 +205,7 @@ impl Repair {
         }
     }
 
-    /// Sends `entries` to the replica at index `to`. After the last replica, deletes them locally.
+    /// Sends `entries` to the replica at `replica_index`. After the last replica, deletes them locally.
     fn send_next(
         &mut self,
         now: MonoMicros,
@@ -227,7 +229,7 @@ impl Repair {
         self.start_handoff_step(Some(replica), RepairWork::Merge(entries), effects);
     }
 
-    /// Has the replica at index `to` mark the slots. After the last replica, clears the local marks.
+    /// Has the replica at `replica_index` mark the slots. After the last replica, clears the local marks.
     fn mark_next(&mut self, now: MonoMicros, to: usize, effects: &mut Vec<RepairEffect>) {
         let Some(handoff) = &mut self.orphan_handoff else { return };
         handoff.deadline = now + HANDOFF_TIMEOUT;

@@ -42,7 +42,7 @@ pub(super) struct Pair {
     pub(super) paused_until: MonoMicros,
     pub(super) failures: u32,
     pub(super) error: Option<RepairError>,
-    /// When the peer was last asked to start a session for `requested`.
+    /// When the peer was last asked to start a session for `requested_slots`.
     pub(super) requested_at: Option<MonoMicros>,
     /// When any slots were last verified.
     pub(super) verified_at: Option<MonoMicros>,

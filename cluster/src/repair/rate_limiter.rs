@@ -10,7 +10,7 @@ const RECORD_COST: i64 = 64;
 const KEY_COST: i64 = 8;
 /// Cost of comparing a subrange, which reads a few digests.
 const SUBRANGE_COST: i64 = 1;
-/// The bucket holds one second's tokens divided by this, which limits the burst after a pause.
+/// The bucket's capacity is `rate / BURST_DIVISOR` records, which limits the burst after a pause.
 const BURST_DIVISOR: i64 = 10;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 

@@ -89,7 +89,8 @@ impl Repair {
             }
             if !slots.is_empty() {
                 let block_order = BlockOrder::new(self.config.node, peer, self.ring.members());
-                // Seeds that differ in only a few bits start with similar numbers; their forks do not.
+                // Generators whose seeds differ in only a few bits start with similar numbers. Forking avoids
+                // that.
                 let random = fastrand::Rng::with_seed(self.config.node.0 ^ peer.0.rotate_left(32)).fork();
                 pair.session =
                     Some(RepairSession::new(slots, block_order, random, pair.portion_keys_max, now));
@@ -98,7 +99,7 @@ impl Repair {
         }
     }
 
-    /// Where the peer is the initiator, asks it to start a session for the wanted slots.
+    /// Where the peer is the initiator, asks it to start a session for the requested slots.
     fn request_sessions(&mut self, now: MonoMicros, effects: &mut Vec<RepairEffect>) {
         let is_due = |pair: &Pair| {
             let is_retry_due = pair.requested_at.is_none_or(|at| now.since(at) >= REQUEST_RETRY_INTERVAL);

@@ -87,14 +87,15 @@ pub(super) enum Next {
         runs: Vec<SlotRun>,
         /// A time before either side read its rows.
         clock: Hlc,
-        /// The id of the peer's process.
+        /// The ID of the peer's process.
         process_id: u64,
     },
     /// All slots are done.
     Done,
 }
 
-/// The outstanding step.
+/// The outstanding step. A pull is `Fetch` (from the peer), then `Store` (locally). A push is `Load`
+/// (locally), then `Send` (to the peer). See [`TransferQueue`] for the second round.
 #[derive(Debug)]
 enum PendingStep {
     Idle,
@@ -176,8 +177,8 @@ pub(super) struct RepairSession {
 }
 
 impl RepairSession {
-    /// Starts a session over `slots`, in the block order of `block_order` and in portions of about
-    /// `portion_keys_max` keys. `random` shuffles the steps within a portion.
+    /// Starts a session over `slots`, in `block_order` and in portions of about
+    /// `portion_keys_max` keys. `rng` shuffles the steps within a portion.
     pub(super) fn new(
         slots: SlotSet,
         block_order: BlockOrder,
@@ -312,8 +313,8 @@ impl RepairSession {
         Next::Verified { runs: portion.slots.runs(), clock, process_id }
     }
 
-    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `process_id` is
-    /// the id of its process.
+    /// Handles a reply from the peer. `clock` is the peer's clock before it read its rows, and `process_id`
+    /// is the ID of its process.
     pub(super) fn on_remote_output(
         &mut self,
         process_id: u64,
@@ -442,8 +443,8 @@ impl RepairSession {
         Some(Next::Run { local: None, remote: Some(RepairWork::Merge(entries)) })
     }
 
-    /// Handles one side's bucket digests for `key`. `first` holds those of the other side, if they have
-    /// arrived.
+    /// Handles one side's bucket digests for `key`. `other_side_digests` holds those of the other side, if
+    /// they have arrived.
     fn on_bucket_digests(
         &mut self,
         key: LargeKey,

@@ -7,8 +7,9 @@ use gyre_storage::tree::PrefixRange;
 use super::compare::split_at_page_end;
 use super::work::{KeyRecord, KeyRequest, PageEnd, RECORDS_MAX};
 
-/// Keys to transfer in one direction. A key enters the second round if the receiver of its newer rows
-/// reported additional rows. There is no third round.
+/// Keys to transfer in one direction. In the first round, the side with the newer version sends its rows. If
+/// the receiver reports that it has rows that the sender lacks, the key is sent back in the second round.
+/// There is no third round.
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     requests: VecDeque<(KeyRequest, bool)>,
@@ -61,7 +62,7 @@ pub(super) fn remaining_requests(
     let found: BTreeSet<u64> = entries.iter().map(|entry| entry.key().hash64()).collect();
     let (_, ranges) =
         split_at_page_end(&requests.iter().map(|request| request.range).collect::<Vec<PrefixRange>>(), next);
-    // Ranges do not overlap, except that consecutive wants may name different keys of the same range.
+    // Ranges do not overlap, except that consecutive requests may name different keys of the same range.
     let rest = requests.iter().flat_map(|request| {
         let left: Vec<u64> = request.hashes.iter().copied().filter(|hash| !found.contains(hash)).collect();
         let is_within =

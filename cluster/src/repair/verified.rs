@@ -21,6 +21,7 @@ const VERSION: u8 = 1;
 /// Size of one entry of the persisted record, in bytes.
 const ENTRY_BYTES: usize = 8 + 2 + 2 + 8;
 
+/// The verified times of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedSlot {
     /// The other replicas of the slot, each with its verified time; [`Hlc::ZERO`] if the pair has never

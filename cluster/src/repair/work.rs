@@ -15,7 +15,8 @@ pub(super) const SPLITS_MAX: usize = 128;
 pub(super) const PARTS_MAX: u8 = 16;
 /// Maximum number of ranges whose keys are listed in one step.
 pub(super) const LISTS_MAX: usize = 128;
-/// Soft limit on the keys listed in one step: a list always includes all keys with its last prefix.
+/// Soft limit on the keys listed in one step: a list never ends between two keys with the same prefix (ring
+/// position).
 pub(super) const KEYS_MAX: usize = 512;
 /// Hard limit on the keys accepted in a peer's list. Few keys share a prefix unless they were crafted to.
 pub(super) const KEYS_ACCEPTED_MAX: usize = 64 * KEYS_MAX;
@@ -313,7 +314,8 @@ fn fetch(store: &Store, requests: &[KeyRequest]) -> Result<WorkOutput, StorageEr
     Ok(WorkOutput::Records { entries, next: None })
 }
 
-/// Stores the rows that are missing locally. Concurrent writes need no coordination, because rows commute.
+/// Stores the rows that are missing locally. Concurrent writes need no coordination, because the order in
+/// which rows are stored does not matter.
 fn merge(store: &impl ReplicaStore, entries: &[KeyRecord]) -> Result<Vec<u16>, StorageError> {
     // For a large collection that is not in memory, assume that each side lacks all of the other's elements.
     let read = |entry: &KeyRecord| match store.inner().read_for_repair(entry.key())? {

@@ -39,8 +39,8 @@ fn mean_imbalance(nodes: u64) -> f64 {
 
 #[test]
 fn primary_load_is_balanced_within_the_design_bounds() {
-    // The design model (section 2, 8 seeds) measured 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes. With 64
-    // seeds, this ring has 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
+    // A model made during the design measured, with 8 seeds, 1.09, 1.16 and 1.25 at 6, 12 and 30 nodes. With
+    // 64 seeds, this ring has 1.077, 1.109, 1.135, 1.170 and 1.194 at 3, 6, 12, 30 and 50 nodes.
     for (nodes, bound) in [(3, 1.10), (6, 1.16), (12, 1.18), (30, 1.22), (50, 1.25)] {
         let mean = mean_imbalance(nodes);
         println!("{nodes} nodes: max/mean primary load {mean:.3}");
@@ -103,7 +103,7 @@ fn ranges_are_maximal_and_cover_every_slot_once() {
     for pair in ring.primary_ranges().windows(2) {
         assert_ne!(pair[0].primary(), pair[1].primary());
     }
-    // The design model (section 2) has 731 ranges at 6 nodes.
+    // A model made during the design had 731 ranges at 6 nodes.
     assert!((600..900).contains(&ring.primary_ranges().len()));
     assert_eq!(Ring::build(&members(4, 3), 3).replica_set_ranges().len(), 1);
 }

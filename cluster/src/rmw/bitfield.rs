@@ -1,4 +1,4 @@
-//! BITFIELD: integers of any width, anywhere in a string.
+//! BITFIELD: integers of up to 64 bits, at any bit offset in a string.
 
 use std::ops::Range;
 
@@ -8,36 +8,36 @@ use gyre_storage::ChunkedString;
 use super::edit::{StringEditor, check_length};
 use super::{RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX};
 
-/// An integer within a string, its most significant bit first.
+/// The position and type of an integer within a string. Its most significant bit comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BitField {
-    /// In two's complement.
+    /// Whether the integer is signed, in two's complement.
     pub is_signed: bool,
-    /// How wide it is: 1 to 64, unsigned 1 to 63.
+    /// The width: 1 to 64 bits if signed, and 1 to 63 if unsigned.
     pub bits: u8,
-    /// Its first bit, counted from the most significant bit of the first byte.
+    /// The index of the field's first bit, counted from the most significant bit of the string's first byte.
     pub offset: u64,
 }
 
-/// What is done to a field.
+/// The operation of a subcommand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BitAction {
-    /// Replies the value.
+    /// `GET`: replies with the value.
     Get,
-    /// Replies the old value.
+    /// `SET`: replies with the old value.
     Set,
-    /// Replies the new value.
+    /// `INCRBY`: replies with the new value.
     Add,
 }
 
-/// What becomes of a number that the field has no room for.
+/// How to handle a number that does not fit in the field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Overflow {
-    /// Its last bits count.
+    /// Keep the low bits.
     Wrap,
-    /// The nearest that has room is taken.
+    /// Clamp to the field's minimum or maximum.
     Saturate,
-    /// Nothing is written, and nil replied.
+    /// Write nothing, and reply with nil.
     Fail,
 }
 
@@ -47,26 +47,26 @@ pub struct BitStep {
     pub field: BitField,
     pub action: BitAction,
     pub overflow: Overflow,
-    /// What to set or to add.
+    /// The value to set, or the increment.
     pub operand: i64,
 }
 
-/// Bytes of a [`BitStep`] in a [`Rmw::BitField`](super::Rmw::BitField).
+/// The encoded size of a [`BitStep`] in an [`Rmw::BitField`](super::Rmw::BitField).
 const STEP_BYTES: usize = 20;
 
 impl BitField {
-    /// What the field says in `text`, which zeros follow for ever.
+    /// Reads the field from `string`. Bits past the end read as zeros.
     pub fn get(self, text: &[u8]) -> i64 {
         to_i64(self.of_window(self.window(text) << (self.offset % 8)))
     }
 
-    /// As [`BitField::get`], of a string that may be long.
+    /// Like [`BitField::get`], but for a string that may be stored in chunks.
     pub fn get_of(self, text: ChunkedString<'_>) -> i64 {
         let (first, end) = self.bytes();
         BitField { offset: self.offset % 8, ..self }.get(&text.get(first..end))
     }
 
-    /// The 16 bytes from the field's first on: the widest field reaches into nine.
+    /// The 16 bytes that start at the field's first byte. The widest field spans nine of them.
     fn window(self, text: &[u8]) -> i128 {
         let mut window = [0; 16];
         let from = usize::try_from(self.offset / 8).ok().and_then(|at| text.get(at..)).unwrap_or_default();
@@ -74,7 +74,7 @@ impl BitField {
         i128::from_be_bytes(window)
     }
 
-    /// The number that the first bits of `window` are.
+    /// Interprets the leading bits of `window` as a value of this field.
     fn of_window(self, window: i128) -> i128 {
         let unused = 128 - u32::from(self.bits);
         if self.is_signed { window >> unused } else { (window.cast_unsigned() >> unused).cast_signed() }
@@ -88,7 +88,8 @@ impl BitField {
         to.iter_mut().zip(window.to_be_bytes()).for_each(|(to, byte)| *to = byte);
     }
 
-    /// `value` as the field holds it; `None` if it has no room and [`Overflow::Fail`] is asked for.
+    /// Fits `value` into the field. Returns `None` if it is out of range and `overflow` is
+    /// [`Overflow::Fail`].
     fn fit(self, value: i128, overflow: Overflow) -> Option<i128> {
         let width = u32::from(self.bits) - u32::from(self.is_signed);
         let (min, max) = (if self.is_signed { -(1 << width) } else { 0 }, (1 << width) - 1);
@@ -100,7 +101,7 @@ impl BitField {
         }
     }
 
-    /// The byte of its first bit, and the one behind that of its last.
+    /// The start and the exclusive end of the bytes that the field occupies.
     fn bytes(self) -> (usize, usize) {
         let at = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         (at(self.offset / 8), at(self.offset.saturating_add(u64::from(self.bits)).div_ceil(8)))
@@ -108,7 +109,7 @@ impl BitField {
 }
 
 impl BitStep {
-    /// Appends the binary form to `out`.
+    /// Appends the encoding to `out`.
     pub fn encode(self, out: &mut Vec<u8>) {
         let BitField { is_signed, bits, offset } = self.field;
         out.extend_from_slice(&[self.action as u8, self.overflow as u8, u8::from(is_signed), bits]);
@@ -131,14 +132,15 @@ impl BitStep {
         })
     }
 
-    /// Does it to `text`, which is long enough if it writes. `None` if the field has no room for the number.
+    /// Runs the subcommand on `string`, which must contain the whole field if it is written. Returns `None` if
+    /// the result overflows under [`Overflow::Fail`].
     fn run(self, text: &mut [u8]) -> Option<i64> {
         let BitStep { field, action, overflow, operand } = self;
         let old = field.get(text);
         let new = match action {
             BitAction::Get => return Some(old),
             BitAction::Add => i128::from(old) + i128::from(operand),
-            // As in Redis a negative number is a very large one to an unsigned field.
+            // As in Redis, an unsigned field treats a negative operand as a very large number.
             BitAction::Set if !field.is_signed => i128::from(operand.cast_unsigned()),
             BitAction::Set => i128::from(operand),
         };
@@ -148,13 +150,13 @@ impl BitStep {
     }
 }
 
-/// The subcommands that `bytes` are; `None` if they are none.
+/// Decodes a sequence of subcommands. Returns `None` if `bytes` is malformed.
 pub(super) fn steps(bytes: &[u8]) -> Option<Vec<BitStep>> {
     let (steps, rest) = bytes.as_chunks();
     rest.is_empty().then(|| steps.iter().map(BitStep::decode).collect())?
 }
 
-/// BITFIELD grows the string with zero bytes to reach all that is written, also where that fails.
+/// BITFIELD. Pads the string with zeros to cover every written field, even if that write fails on overflow.
 pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEffect, RmwError> {
     let written = steps.iter().filter(|step| step.action != BitAction::Get);
     let length_min = written.map(|step| step.field.bytes().1).max().unwrap_or(0);
@@ -175,7 +177,7 @@ pub(super) fn run(string: &StringEditor<'_>, steps: &[BitStep]) -> Result<RmwEff
     Ok(RmwEffect { row, reply, sibling_alert: None })
 }
 
-/// A field's value has at most 64 bits.
+/// Never saturates, because a field's value fits in 64 signed bits.
 fn to_i64(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
@@ -233,7 +235,7 @@ mod tests {
     }
 
     proptest! {
-        /// A field is its bits, read one by one, and writing it leaves all others.
+        /// A field's value equals its bits read one by one, and writing it leaves all other bits unchanged.
         #[test]
         fn fields_agree_with_single_bits(start in prop::collection::vec(any::<u8>(), 20), step in any_step()) {
             let bits = |text: &[u8]| -> Vec<bool> {

@@ -1,14 +1,15 @@
-//! Contexts: what a client has seen of a key, as VC.GET gives it out and VC.SET and VC.DEL take it back.
+//! Causal contexts, which record the writes to a key that a client has seen. VC.GET returns a context as an
+//! opaque token, and the client passes it to VC.SET or VC.DEL.
 //!
 //! ```text
 //! token     base64url (RFC 4648, no padding) of
-//!           format u8 = 1 | key tag u32 | check u64 | context
+//!           format u8 = 1 | key tag u32 | checksum u64 | context
 //! context   base (hlc u64, node u64) | version vector (see storage/src/siblings/wire.rs)
 //! ```
-//! Integers are little-endian. The key tag names key and database; the check is a hash over the cluster's id and
-//! everything else. A token that is truncated, corrupt, forged or from another cluster is therefore rejected, and a token
-//! for another key gets a distinct error. The check is not a signature: a client that knows the cluster ID can compute it,
-//! but such a client could just as well delete the key.
+//! Integers are little-endian. The key tag is a hash of the key and its database. The checksum is a hash of
+//! the cluster ID and all other fields. A token that is truncated, corrupt, forged or from another cluster is
+//! therefore rejected, and a token for another key gets a distinct error. The checksum is not a signature: a
+//! client that knows the cluster ID can compute it, but such a client could just as well delete the key.
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -17,30 +18,30 @@ use gyre_storage::siblings::VersionVector;
 use gyre_storage::{Hlc, KeyRef, Record, Version};
 
 const FORMAT: u8 = 1;
-/// Format, key tag, check.
+/// The size of the format, the key tag and the checksum.
 const HEAD_BYTES: usize = 13;
-/// The longest token: one of a key that has been written by as many actors as a vector may know.
+/// Maximum length of a token. It is enough for a version vector with the maximum number of actors.
 pub const TOKEN_BYTES_MAX: usize = 24 * 1024;
 
-/// What a client has seen of a key.
+/// The writes to a key that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CausalContext {
-    /// The register version that what it saw stood on.
+    /// The version of the register that the observed siblings were based on.
     pub base: Version,
-    /// The writes it saw.
+    /// The writes that the client has seen.
     pub seen: VersionVector,
 }
 
-/// Why a context is refused. Displays as the error's text.
+/// The reason why a context is rejected. Displays as the error reply that the client receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadContext {
-    /// It is not what any node of the cluster has given out.
+    /// No node of this cluster has issued the token.
     #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
     Corrupt,
-    /// It was given out for another key, or the same in another database.
+    /// The token was issued for another key, or for the same key in another database.
     #[error("BADCONTEXT the context belongs to another key or database")]
     WrongKey,
-    /// Its format is unknown here.
+    /// This node does not know the token's format.
     #[error("BADCONTEXT the context has an unknown format, probably from a newer version")]
     UnknownFormat,
 }
@@ -52,25 +53,25 @@ impl CausalContext {
         CausalContext { base: state.base, seen: state.seen() }
     }
 
-    /// Whether nothing was seen.
+    /// Whether the context covers no writes.
     pub fn is_empty(&self) -> bool {
         *self == CausalContext::default()
     }
 
-    /// The greatest clock in it.
+    /// The greatest timestamp in the context.
     pub fn newest(&self) -> Hlc {
         self.base.hlc.max(Hlc(self.seen.newest()))
     }
 
-    /// Appends the binary form, without what binds it to a key.
+    /// Appends the encoding to `out`, without the token header that binds it to a key.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.base.hlc.0.to_le_bytes());
         out.extend_from_slice(&self.base.node.to_le_bytes());
         self.seen.encode(out);
     }
 
-    /// Reads what [`CausalContext::encode`] wrote; `bytes` must hold nothing else. No bytes are the context that has
-    /// seen nothing.
+    /// Decodes the output of [`CausalContext::encode`]. Trailing bytes are an error. Empty input decodes to
+    /// the empty context.
     pub fn decode(bytes: &[u8]) -> Result<CausalContext, BadContext> {
         if bytes.is_empty() {
             return Ok(CausalContext::default());
@@ -84,7 +85,8 @@ impl CausalContext {
         }
     }
 
-    /// The token of this context for `key` of the cluster with id `cluster`; empty if nothing was seen.
+    /// Encodes the context as a token for `key` in the cluster with ID `cluster_id`. The empty context has an
+    /// empty token.
     pub fn token(&self, cluster: u128, key: KeyRef<'_>) -> String {
         if self.is_empty() {
             return String::new();
@@ -97,7 +99,7 @@ impl CausalContext {
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Reads a token that was given out for `key`.
+    /// Decodes a token, and checks that this cluster issued it for `key`.
     pub fn of_token(token: &[u8], cluster: u128, key: KeyRef<'_>) -> Result<CausalContext, BadContext> {
         if token.is_empty() {
             return Ok(CausalContext::default());
@@ -105,7 +107,7 @@ impl CausalContext {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(BadContext::Corrupt);
         }
-        // Neither padding nor bits left over: one context has one token.
+        // The decoder rejects padding and trailing bits, so each context has exactly one token.
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).map_err(|_| BadContext::Corrupt)?;
         let (head, context) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(BadContext::Corrupt)?;
         let [format, a, b, c, d, checksum_bytes @ ..] = *head;
@@ -119,7 +121,7 @@ impl CausalContext {
         if tag != key_tag(key) {
             return Err(BadContext::WrongKey);
         }
-        // No node gives out an empty one.
+        // An empty context is always issued as the empty token.
         CausalContext::decode(context).and_then(|context| match context.is_empty() {
             true => Err(BadContext::Corrupt),
             false => Ok(context),
@@ -127,7 +129,7 @@ impl CausalContext {
     }
 }
 
-/// Names a key and its database.
+/// A hash of the key's name and database.
 #[expect(clippy::cast_possible_truncation, reason = "truncating a hash is intended")]
 fn key_tag(key: KeyRef<'_>) -> u32 {
     murmur3_128(&[&[key.db], key.key].concat()) as u32

@@ -1,14 +1,14 @@
-//! INCR and its kin on counter cells, INCRBYFLOAT on registers.
+//! INCR and its variants, which write counter cells, and INCRBYFLOAT, which writes a register.
 
 use gyre_storage::{Cell, Record, StringEncoding, UnixMillis, ValueView, parse_integer};
 
 use super::{LiveValue, NewBody, NewRow, RmwEffect, RmwError, RmwReply};
 use gyre_collections::extended::Extended;
 
-/// Adds the `deltas`, one after the other, to the actor's own cell on the present base, as one row.
+/// Adds `deltas` in order to the actor's counter cell. Returns one row for all of them, and a reply for each.
 ///
-/// A register that has expired still is the newest register, and nothing counts on it; adding to such a key
-/// therefore starts a new register, like SET. So does adding to a key with siblings, whose newest is the number.
+/// A counter cell cannot be based on an expired register, so incrementing an expired key writes a new
+/// register, like SET. So does incrementing a key with siblings, starting from the newest sibling's value.
 pub(super) fn add_all(
     deltas: impl ExactSizeIterator<Item = i64>,
     record: &Record,
@@ -29,7 +29,7 @@ pub(super) fn add_all(
     (has_succeeded.then(|| sum(record, now, actor, (value, total_delta))), replies)
 }
 
-/// The number that `record` is.
+/// The key's current value as an integer, or 0 if the key does not exist.
 fn current(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
     match record.view(now) {
         None => Ok(0),
@@ -39,7 +39,7 @@ fn current(record: &Record, now: UnixMillis) -> Result<i64, RmwError> {
     }
 }
 
-/// The row that makes `value` of `record`, which is `delta` more than it was.
+/// The row that increments `record` by `delta`, to `value`.
 fn sum(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64)) -> NewRow {
     if record.has_siblings() || record.has_expired(now) {
         let expiry = record.expiry(now);
@@ -48,12 +48,12 @@ fn sum(record: &Record, now: UnixMillis, actor: u64, (value, delta): (i64, i64))
     }
     let base = record.base();
     let own = record.active_counters().find(|cell| cell.actor == actor);
-    // The own sum may wrap although the value does not: other actors' sums make up for it, modulo 2^64.
+    // This actor's sum may wrap even if the value does not: the other actors' sums compensate, modulo 2^64.
     let sum = own.map_or(0, |cell| cell.sum).wrapping_add(delta);
     NewRow { cell: Cell::Counter { actor }, body: NewBody::Counter { base, sum }, expiry: None }
 }
 
-/// INCRBYFLOAT: writes the sum's text as a register, keeping the expiry.
+/// INCRBYFLOAT: writes the sum as text in a register row, and keeps the expiry.
 pub(super) fn add_float(
     live: Option<&LiveValue<'_>>,
     now: UnixMillis,

@@ -1,4 +1,4 @@
-//! Changes of strings in place: APPEND, SETRANGE, SETBIT, and what BITFIELD stands on.
+//! In-place edits of strings: APPEND, SETRANGE, SETBIT, and the editor that BITFIELD also uses.
 
 use std::ops::Range;
 
@@ -8,15 +8,17 @@ use gyre_storage::{
 
 use super::{LiveValue, NewRow, RmwEffect, RmwError, RmwReply, STRING_BYTES_MAX, elements, length_reply};
 
-/// Strings that are longer are put in chunks by their first change in place. Then each writes only what it touches.
+/// A longer string is split into chunks by its first in-place edit. Later edits write only the chunks that
+/// they touch.
 const UNCHUNKED_BYTES_MAX: usize = 64 << 10;
 
-/// The string of a key, to be changed in place.
+/// Edits the string value of a key in place.
 pub(super) struct StringEditor<'a> {
     record: &'a Record,
-    /// If it is a plain string, or there is nothing.
+    /// The value if it is a plain string (without counters, siblings or HyperLogLog additions), or an empty
+    /// string if the key does not exist.
     text: Option<ChunkedString<'a>>,
-    /// Else.
+    /// The whole value, unless it is a plain string that is long enough to be edited in chunks.
     live: Option<LiveValue<'a>>,
     exists: bool,
     now: UnixMillis,
@@ -37,8 +39,8 @@ impl<'a> StringEditor<'a> {
         self.text.map_or_else(live, |text| text.len())
     }
 
-    /// Has `write` change the bytes of `range`; if the string is shorter, zeros are added up to there. Answers the row that says so, if that has
-    /// changed anything, and what `write` does.
+    /// Calls `write` on the bytes in `range`, after padding the string with zeros if it is too short. Returns
+    /// the row that records the edit, if anything changed, and the result of `write`.
     pub(super) fn change<R>(
         &self,
         range: Range<usize>,
@@ -50,8 +52,9 @@ impl<'a> StringEditor<'a> {
         })
     }
 
-    /// As [`StringEditor::change`], for several ranges, at a cost that does not depend on the gaps between them. `write` receives a buffer
-    /// in which each range is contiguous, and a function from an offset in the string to its index in the buffer.
+    /// Like [`StringEditor::edit`], but for several ranges, at a cost that does not depend on the gaps
+    /// between them. `write` receives a buffer in which each range is contiguous, and a function from an
+    /// offset in the string to its index in the buffer.
     pub(super) fn change_ranges<R>(
         &self,
         ranges: &[Range<usize>],
@@ -72,7 +75,7 @@ impl<'a> StringEditor<'a> {
         ((!is_same).then(|| LiveValue::with_value(live, string, Some(StringEncoding::Raw), self.now)), result)
     }
 
-    /// Changes the chunks that `ranges` touch. The string is `length` bytes long afterwards.
+    /// Edits the chunks that `ranges` touch. The string is `length` bytes long afterward.
     fn change_chunks<R>(
         &self,
         text: &ChunkedString<'_>,
@@ -97,7 +100,7 @@ impl<'a> StringEditor<'a> {
                 + offset % CHUNK_BYTES
         };
         let result = write(&mut bytes, &locate);
-        // What no chunk says is zero.
+        // Missing chunks read as zeros, so only the changed chunks and the last one need to be written.
         let (mut patch, mut is_changed) = (Patch::default(), false);
         for (&index, chunk) in indexes.iter().zip(bytes.chunks(CHUNK_BYTES)) {
             let (is_new, is_last) = (*old(index) != *chunk, index * CHUNK_BYTES + chunk.len() == length);
@@ -112,7 +115,8 @@ impl<'a> StringEditor<'a> {
         if self.record.has_expired(self.now) {
             elements::clear_expired(&mut patch, self.record);
         } else if self.exists && !text.is_in_chunks() {
-            // It is put in chunks as it was, so that whatever another node changes of it at the same time stays as well.
+            // Split the rest of the string into chunks. Their version is just above the register's, so a
+            // concurrent edit by another node supersedes them and is not lost.
             let changed = patch.ids();
             let Version { hlc, node } = self.record.base();
             patch.set_version(Version { hlc, node: node.saturating_add(1) });
@@ -130,7 +134,7 @@ impl<'a> StringEditor<'a> {
     }
 }
 
-/// APPEND creates the key even with an empty value, as Redis does, and then is a SET.
+/// APPEND. On a missing key it acts like SET, and creates the key even with an empty value, as in Redis.
 pub(super) fn append(string: &StringEditor<'_>, value: &[u8], bytes_max: u64) -> Result<RmwEffect, RmwError> {
     if !string.exists {
         let row = NewRow::register(value.to_vec(), None, None, string.now);
@@ -180,7 +184,7 @@ pub(super) fn set_bit(string: &StringEditor<'_>, offset: u64, bit: bool) -> Resu
     Ok(RmwEffect { row, reply: RmwReply::Integer(old.into()), sibling_alert: None })
 }
 
-/// Refuses strings longer than `bytes_max`, and than any may be.
+/// Rejects a length above `bytes_max` or [`STRING_BYTES_MAX`].
 pub(super) fn check_length(bytes: usize, bytes_max: u64) -> Result<(), RmwError> {
     if bytes as u64 <= bytes_max.min(STRING_BYTES_MAX) { Ok(()) } else { Err(RmwError::TooLong) }
 }
@@ -195,10 +199,10 @@ mod tests {
     use super::*;
 
     const NOW: UnixMillis = UnixMillis(1_000);
-    /// The strings of these tests are that long at first.
+    /// The initial length of the strings in these tests.
     const LENGTH: usize = UNCHUNKED_BYTES_MAX + 10;
 
-    /// The record after the change, by a row of clock `hlc`, and the bytes of that row.
+    /// Applies `rmw` with timestamp `hlc`. Returns the new record and the size of the row's payload.
     fn after(record: &Record, rmw: &Rmw<'_>, hlc: u64) -> (Record, usize) {
         after_at(record, rmw, hlc, NOW)
     }
@@ -231,7 +235,7 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
-        // Near the borders of chunks, and behind the end.
+        // Offsets near chunk boundaries, and past the end of the string.
         let at = (0..LENGTH / CHUNK_BYTES + 3, 0usize..8)
             .prop_map(|(chunk, at)| (chunk * CHUNK_BYTES + at).saturating_sub(4));
         let value = || {
@@ -354,7 +358,7 @@ mod tests {
                 (Some(UnixMillis(2_000)), false)
             );
         }
-        // One side has written another string since it was put in chunks; or has deleted it.
+        // One side edits the chunked string while the other overwrites it or, further below, deletes it.
         let (other, _) = after(&changed, &rmws[1], 4);
         let merged = changed.merge(&string(&[2; LENGTH], 3)).merge(&other);
         let expected =

@@ -1,4 +1,5 @@
-//! Changes of collections: what [`gyre_collections`] makes of a command, as one row; and what commands on any key do to a collection.
+//! RMWs on collections. Runs the commands of [`gyre_collections`] and turns their changes into one row. Also
+//! applies commands that accept any key type, such as DEL and EXPIRE, to a collection.
 
 use gyre_collections::{CollectionError, CollectionReply, CommandEnv, KeyWriteSet, find};
 use gyre_storage::{Cell, ElementId, ElementKind, Elements, Patch, Record, UnixMillis, varint};
@@ -8,17 +9,18 @@ use super::{ExpiryChange, NewBody, NewRow, Rmw, RmwEffect, RmwError, RmwReply, S
 const UNKNOWN_COMMAND: CollectionError =
     CollectionError::text("ERR the key's primary does not support this command");
 
-/// Once the replies of commands that are applied together exceed this size, the remaining commands are rejected.
+/// Once the replies of commands that are applied together exceed this size, the remaining commands are
+/// rejected.
 const GROUP_REPLY_BYTES_MAX: usize = 256 << 20;
 const GROUP_FULL: CollectionError = CollectionError::text(
     "OOM replies to concurrent commands on this key exceed 256 MiB: the command was not executed, retry it",
 );
 
-/// Most commands have no more bytes, and no more words.
+/// Initial buffer capacities, which are enough for most commands.
 const TYPICAL_COMMAND_BYTES: usize = 128;
 const TYPICAL_ARG_COUNT: usize = 16;
 
-/// Appends a command as [`Rmw::Collection`] has them: its name, and its `arguments` but the key.
+/// Encodes a command for [`Rmw::Collection`] and appends it to `out`. `arguments` excludes the key.
 pub fn put_command<'a>(
     out: &mut Vec<u8>,
     name: &'a [u8],
@@ -32,10 +34,10 @@ pub fn put_command<'a>(
     }
 }
 
-/// The commands that some bytes are, one after the other.
+/// Decodes a sequence of commands that [`put_command`] has encoded.
 struct Commands<'a> {
     rest: &'a [u8],
-    /// Those of the command at hand.
+    /// The name and arguments of the current command.
     args: Vec<&'a [u8]>,
 }
 
@@ -44,7 +46,7 @@ impl<'a> Commands<'a> {
         Commands { rest: bytes, args: Vec::with_capacity(TYPICAL_ARG_COUNT) }
     }
 
-    /// The words of the next one. Bytes that are no command are a last one without any.
+    /// The name and arguments of the next command. Malformed bytes yield one final, empty command.
     fn next(&mut self) -> Option<&[&'a [u8]]> {
         if self.rest.is_empty() {
             return None;
@@ -70,7 +72,7 @@ impl<'a> Commands<'a> {
     }
 }
 
-/// Whether one of the commands that `bytes` are may add something.
+/// Whether any of the commands encoded in `bytes` may add data.
 pub(super) fn needs_space(bytes: &[u8]) -> bool {
     let mut commands = Commands::of(bytes);
     while let Some(args) = commands.next() {
@@ -81,7 +83,7 @@ pub(super) fn needs_space(bytes: &[u8]) -> bool {
     false
 }
 
-/// The places of all elements that the commands look at; `None` if one needs all of its key.
+/// The IDs of all elements that the commands access; `None` if any command needs the whole collection.
 pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
     let (mut element_ids, mut commands) = (Vec::new(), Commands::of(bytes));
     while let Some(args) = commands.next() {
@@ -91,7 +93,7 @@ pub(super) fn element_ids(bytes: &[u8]) -> Option<Vec<ElementId>> {
     Some(element_ids)
 }
 
-/// The key of `record` as a command sees it.
+/// Creates an empty write set on top of `record`, for collection commands to run on.
 pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
     let is_collection = record.kind(now).is_some();
     let string = (!is_collection && record.is_live(now)).then(|| record.clone());
@@ -103,8 +105,8 @@ pub fn write_set(record: &Record, now: UnixMillis, actor: u64) -> KeyWriteSet {
     KeyWriteSet::new(elements.cloned().unwrap_or_default(), string, env)
 }
 
-/// Runs the commands that `bytes` are, one after the other. What is refused changes nothing. `reply_bytes` sums up the replies of all
-/// commands that run on `write_set`.
+/// Runs the commands encoded in `bytes`, in order. A rejected command changes nothing. `reply_bytes`
+/// accumulates the reply sizes of all commands that run on `write_set`.
 pub(super) fn run(bytes: &[u8], write_set: &mut KeyWriteSet, reply_bytes: &mut usize) -> RmwReply {
     let (mut replies, mut commands) = (Vec::new(), Commands::of(bytes));
     while let Some(args) = commands.next() {
@@ -124,10 +126,11 @@ fn run_one(args: &[&[u8]], write_set: &mut KeyWriteSet) -> Result<CollectionRepl
     Ok(reply)
 }
 
-/// The row that makes of the key of `record` what is in `write_set`, if that has changed. What has expired goes in any case.
+/// The row that applies the changes in `write_set` to `record`, or `None` if there is nothing to write.
+/// Expired elements are deleted even if the write set has no changes.
 pub(super) fn row_for(record: &Record, write_set: KeyWriteSet, now: UnixMillis) -> Option<NewRow> {
     if record.has_siblings() && write_set.has_changed_sketch() {
-        // Nothing is added to one sibling of several.
+        // A HyperLogLog that is one of several siblings cannot be updated in place, so it is rewritten.
         let all = write_set.sketch().ok().flatten().unwrap_or_default();
         return Some(NewRow::register(all.into_string(), None, record.expiry(now), now));
     }
@@ -143,7 +146,8 @@ pub(super) fn row_for(record: &Record, write_set: KeyWriteSet, now: UnixMillis) 
     Some(of_patch(patch))
 }
 
-/// What the key had is over. What `patch` adds is not that, and does not expire with it.
+/// Extends `patch` to delete the expired contents of `record` and clear its expiry, so that the elements that
+/// `patch` adds start a new value and do not expire with the old one.
 pub(super) fn clear_expired(patch: &mut Patch, record: &Record) {
     let changed = patch.ids();
     let old = record.elements().into_iter().flat_map(Elements::ids);
@@ -162,7 +166,8 @@ pub(super) fn of_patch(patch: Patch) -> NewRow {
     NewRow { cell: Cell::Patch, body: NewBody::Value(patch.into_bytes().into(), None), expiry: None }
 }
 
-/// What `rmw` does to a key that is a collection at `now`; or, if it is about its expiry, a long string.
+/// Computes the effect of `rmw` on a key that is a collection at `now`. Also handles EXPIRE and PERSIST on a
+/// long string.
 pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<RmwEffect, RmwError> {
     let current = record.expiry(now);
     let is_same = |version| record.newest_version() <= version;
@@ -193,7 +198,7 @@ pub(super) fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis) -> Result<R
     })
 }
 
-/// The row that says when the key expires, and leaves all else.
+/// A row that changes only the key's expiry.
 pub(super) fn expire(at: Option<UnixMillis>) -> NewRow {
     let mut patch = Patch::default();
     patch.expire(at);
@@ -221,27 +226,27 @@ mod tests {
         Set,
         Append,
         Increment,
-        /// With a context that has seen everything; for so many milliseconds.
+        /// VC.SET with a context that covers all siblings, and this TTL in milliseconds.
         SetSibling(u64),
         DeleteSiblings,
         Delete,
         Expire(u64),
         Persist,
         Wait(u64),
-        /// Nothing is run, as when the leader deletes what has expired.
+        /// An empty command list, which the primary runs to delete an expired key.
         DeleteIfExpired,
     }
 
     #[derive(Clone, Debug, PartialEq)]
     enum Value {
-        /// With the number that it is, if it is one.
+        /// A string, with its integer value if it has one.
         String(Option<i64>),
         Set(BTreeSet<u8>),
         List(Vec<u8>),
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
-        // A set of few members is emptied often.
+        // With few distinct members, the set often becomes empty.
         prop_oneof![steps_with(2), steps_with(5)]
     }
 
@@ -305,7 +310,7 @@ mod tests {
         }
     }
 
-    /// What the key is, and when it expires, after a step at `now`; `None` if the step is one for keys of another type.
+    /// The key's expected value and expiry after `step` at `now`; `None` if the step must fail on this value.
     fn expected(
         old: Option<(Value, Option<u64>)>,
         step: Step,
@@ -436,30 +441,30 @@ mod tests {
     #[test]
     fn concurrent_additions_to_a_hyperloglog_all_count() {
         let now = UnixMillis(1_000);
-        // Each has created it.
+        // Two actors create the key concurrently.
         let (one, reply) = add(&Record::ABSENT, &[b"a", b"b"], 1, 5, now);
         assert_eq!((reply, one.is_live(now), one.kind(now)), (integer(1), true, None));
         let (other, _) = add(&Record::ABSENT, &[b"b", b"c"], 2, 6, now);
         let both = one.merge(&other);
         assert_eq!((cardinality(&one, now), cardinality(&both, now)), (2, 3));
         assert_eq!(add(&both, &[b"a", b"c"], 3, 7, now), (both.clone(), integer(0)));
-        // A string in between has all, and what is added later is added to that.
+        // A SET of the merged string keeps all elements, and later additions extend it.
         let string = both.view(now).unwrap().text().unwrap().into_owned();
         let set =
             Record::from_register(Version { hlc: Hlc(8), node: 1 }, Some(UnixMillis(2_000)), Some(&string));
         let (more, _) = add(&both.merge(&set), &[b"d"], 1, 9, now);
         assert_eq!((cardinality(&more, now), more.expiry(now)), (4, Some(UnixMillis(2_000))));
-        // After it has expired, a new one is started.
+        // After the key has expired, PFADD starts a new HyperLogLog.
         let (new, reply) = add(&more, &[b"e"], 1, 10, UnixMillis(2_000));
         assert_eq!((reply, cardinality(&new, UnixMillis(2_000)), new.expiry(now)), (integer(1), 1, None));
-        // One side says when it expires.
+        // An expiry that is set on one side applies to the merged value.
         let expire = Rmw::Expire { at: UnixMillis(3_000), condition: ExpireCondition::Always };
         let row = apply(&expire, &one, now, 1).unwrap().row.unwrap();
         let version = Version { hlc: Hlc(9), node: 1 };
         let merged = one.merge(&Record::from_row(&row.row(KeyRef::new(0, b"k"), version))).merge(&other);
         assert_eq!((cardinality(&merged, now), merged.expiry(now)), (3, Some(UnixMillis(3_000))));
         assert_eq!(add(&merged, &[b"d"], 1, 12, now).0.expiry(now), Some(UnixMillis(3_000)));
-        assert_eq!(merged.siblings(now).len(), 1, "a write with a context sees it");
+        assert_eq!(merged.siblings(now).len(), 1, "a write with a context sees the HyperLogLog as one sibling");
         let deleted = both.merge(&Record::from_register(Version { hlc: Hlc(11), node: 1 }, None, None));
         assert!(!deleted.is_live(now) && both.is_live(now));
     }

@@ -4,7 +4,7 @@ use gyre_storage::UnixMillis;
 
 use super::{ExpireCondition, ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, elements};
 
-/// A longer string is not rewritten when only its expiry changes.
+/// When only the expiry changes, a string of up to this many bytes is rewritten. A longer one is not.
 pub(super) const REWRITTEN_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn expire(
@@ -19,7 +19,8 @@ pub(super) fn expire(
     RmwEffect::write(row_with_expiry(live, Some(at), now), RmwReply::Integer(1))
 }
 
-/// The row that has `live` expire at `at`. Of long strings, and of what others may be adding to, it leaves the value alone.
+/// The row that sets the expiry of `live` to `at`. A long string is not rewritten, unless it is a sibling.
+/// That includes a HyperLogLog, to which other nodes may be adding concurrently.
 fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis) -> NewRow {
     match at {
         Some(at) if at <= now => NewRow::tombstone(),
@@ -28,7 +29,7 @@ fn row_with_expiry(live: LiveValue<'_>, at: Option<UnixMillis>, now: UnixMillis)
     }
 }
 
-/// Whether a key that expires at `current` is to expire at `at` instead.
+/// Whether `condition` allows changing the expiry from `current` to `at`.
 pub(super) fn is_satisfied(condition: ExpireCondition, current: Option<UnixMillis>, at: UnixMillis) -> bool {
     match (condition, current) {
         (ExpireCondition::Always, _)
@@ -50,7 +51,7 @@ pub(super) fn persist(live: Option<LiveValue<'_>>, now: UnixMillis) -> RmwEffect
     }
 }
 
-/// GETEX: a change that would leave the expiry as it is writes nothing.
+/// GETEX. Writes nothing if the expiry stays the same.
 pub(super) fn get_expire(live: Option<LiveValue<'_>>, now: UnixMillis, expiry: ExpiryChange) -> RmwEffect {
     let Some(live) = live else { return RmwEffect::none(RmwReply::Nil) };
     let reply = RmwReply::Bytes(live.value.to_vec());

@@ -1,7 +1,8 @@
-//! Limits on key names (`docs/limits.md`). Every client write passes one of these checks before it is stored or replicated.
+//! Limits on key names (`docs/limits.md`). Every client write passes one of these checks before it is stored
+//! or replicated.
 //!
-//! The storage key of each element contains the key's name, so a write costs the name's length times its number of
-//! elements. Keys that predate the limits can still be read and deleted.
+//! The storage key of each element contains the key's name, so a write costs the name's length times its
+//! number of elements. Keys that predate the limits can still be read and deleted.
 
 use gyre_storage::{
     Body, Cell, ElementId, ElementKind, KeyRef, REPEATED_NAME_BYTES_MAX, Version, repeated_name_bytes,
@@ -9,9 +10,9 @@ use gyre_storage::{
 
 use super::{NewRow, RmwError};
 
-/// The longest name of a key that holds a string.
+/// Maximum length of the name of a key that holds a string.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
-/// The longest name of a hash, set, sorted set, list or stream.
+/// Maximum length of the name of a hash, set, sorted set, list or stream.
 pub const COLLECTION_KEY_BYTES_MAX: usize = 1 << 10;
 
 /// Checks that a string may be stored at `key`.
@@ -22,7 +23,7 @@ pub fn check_string(key: &[u8]) -> Result<(), RmwError> {
     if key.len() > KEY_BYTES_MAX { Err(RmwError::KeyTooLong) } else { Ok(()) }
 }
 
-/// Checks that one write may store a collection of `elements` at `key`.
+/// Checks that one write may store a collection with this number of `elements` at `key`.
 ///
 /// # Errors
 /// [`RmwError::KeyTooLong`] or [`RmwError::KeyRepeatedTooOften`].

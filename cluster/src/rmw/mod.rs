@@ -1,15 +1,14 @@
-//! Read-modify-writes: commands that must read a key before they write it.
+//! Read-modify-writes (RMWs): commands that must read a key before they write it.
 //!
-//! Such a command is forwarded to the key's first live replica, which serialises per key, reads the newest record
-//! and calls [`apply`]. That is a pure function: it answers the row to write (if any) and the reply. The caller
-//! stamps the row's version, which must be greater than every version in the record it read.
+//! The key's primary runs them one at a time. It reads the key's record and calls [`apply`], a pure function
+//! that returns the reply and the row to write, if any. The caller assigns the row's version, which must be
+//! greater than every version in the record.
 //!
-//! Counters: while a key is only added to, each actor keeps its own [`Cell::Counter`] and the value is register
-//! plus sums ([`Record::view`]). Every other change of such a key materialises the value in a new register row,
-//! whose version voids the counters of the old one.
+//! Increments write the actor's own [`Cell::Counter`], and the value is the register plus all actors' sums
+//! ([`Record::view`]). Any other write stores the value in a new register row, which supersedes the counters.
 //!
-//! Siblings: changes with a context write the actor's own [`Cell::Siblings`]. All others see the newest sibling as the
-//! key's value and write a register row, which replaces all siblings.
+//! RMWs with a causal context write the actor's own [`Cell::Siblings`]. All other RMWs treat the newest
+//! sibling as the key's value and write a register row, which replaces all siblings.
 
 pub mod bitfield;
 pub mod context;
@@ -47,13 +46,13 @@ pub use siblings::{
 };
 pub use wire::MalformedRmw;
 
-/// The longest string a read-modify-write may build, whatever `proto-max-bulk-len` allows.
+/// The maximum length of a string that an RMW builds, regardless of `proto-max-bulk-len`.
 pub const STRING_BYTES_MAX: u64 = 2 << 30;
 
 /// Whether a SET depends on the key's existence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SetCondition {
-    /// In any case.
+    /// Unconditionally.
     #[default]
     Always,
     /// Only if the key does not exist.
@@ -62,143 +61,137 @@ pub enum SetCondition {
     Xx,
 }
 
-/// What a write does to the key's expiry.
+/// The effect of a write on the key's expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ExpiryChange {
-    /// It stays as it is.
+    /// The expiry is unchanged.
     Keep,
     /// The key no longer expires.
     #[default]
     Clear,
-    /// The key expires then. A time that has passed deletes the key.
+    /// The key expires at this time. A time in the past deletes the key.
     At(UnixMillis),
 }
 
-/// Whether an EXPIRE depends on the present expiry.
+/// Whether an EXPIRE depends on the current expiry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ExpireCondition {
-    /// In any case.
+    /// Unconditionally.
     #[default]
     Always,
     /// Only if the key has no expiry.
     Nx,
     /// Only if the key has an expiry.
     Xx,
-    /// Only to a later time; no expiry counts as the end of time. (`XX GT` is the same.)
+    /// Only if the new expiry is later. No expiry counts as infinitely late, so `XX GT` is equivalent.
     Gt,
-    /// Only to an earlier time; no expiry counts as the end of time.
+    /// Only if the new expiry is earlier. No expiry counts as infinitely late.
     Lt,
     /// `XX LT`: only if there is an expiry and the new one is earlier.
     XxLt,
 }
 
-/// A change of one key that depends on what is there. Borrows its bytes; see [`Rmw::encode`] for an owned form.
+/// A read-modify-write of one key. It borrows its arguments; [`Rmw::encode`] produces an owned copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rmw<'a> {
-    /// SET with NX, XX, GET or KEEPTTL, SETNX, GETSET; what COPY and its kin and BITOP write. Replies the old value with
-    /// `get`, else `Done` or `Nil`.
+    /// SET with NX, XX, GET or KEEPTTL, SETNX and GETSET. Also writes the destination of COPY, BITOP and
+    /// similar commands. Replies with the old value if `get` is set, and otherwise with `Done` or `Nil`.
     Set {
         value: &'a [u8],
-        /// Its form, where it is no fresh value.
+        /// The encoding that `OBJECT ENCODING` reports, if it cannot be inferred from the value.
         form: Option<StringEncoding>,
-        /// When to write at all.
         condition: SetCondition,
-        /// The new expiry.
         expiry: ExpiryChange,
-        /// Whether to reply the old value.
         get: bool,
     },
-    /// Sets if the key exists and no row of it is newer than `version`. Replies `Done` or `Nil`.
+    /// Sets the key if it exists and none of its rows is newer than `version`. Replies with `Done` or `Nil`.
     SetIfVersion {
-        /// [`Record::newest_version`] of the record the caller read.
+        /// The [`Record::newest_version`] of the record that the caller read.
         version: Version,
         value: &'a [u8],
         expiry: Option<UnixMillis>,
     },
-    /// GETDEL: replies the value and deletes.
+    /// GETDEL: deletes the key and replies with its value.
     GetDelete,
-    /// GETEX: replies the value and changes the expiry.
+    /// GETEX: changes the expiry and replies with the value.
     GetExpire {
-        /// The new expiry.
         expiry: ExpiryChange,
     },
-    /// APPEND: replies the new length.
+    /// APPEND: replies with the new length.
     Append {
         value: &'a [u8],
-        /// How long the string may become: `proto-max-bulk-len` where it was asked for.
+        /// The maximum resulting length: `proto-max-bulk-len` on the node that received the command.
         bytes_max: u64,
     },
-    /// SETRANGE: overwrites from `offset` on, padding with zero bytes. Replies the new length.
+    /// SETRANGE: overwrites from `offset`, padding with zero bytes. Replies with the new length.
     SetRange {
-        /// Where to write, in bytes.
+        /// The start position, in bytes.
         offset: u64,
         value: &'a [u8],
-        /// How long the string may become: `proto-max-bulk-len` where it was asked for.
+        /// The maximum resulting length: `proto-max-bulk-len` on the node that received the command.
         bytes_max: u64,
     },
-    /// SETBIT: replies the old bit.
+    /// SETBIT: replies with the old bit.
     SetBit {
-        /// Which bit, counted from the most significant bit of the first byte. The caller checks its range.
+        /// The bit index, from the most significant bit of the first byte. The caller checks its range.
         offset: u64,
-        /// Its new value.
+        /// The bit's new value.
         bit: bool,
     },
-    /// BITFIELD, where it writes. Replies an [`CollectionReply`] with one value for each step.
+    /// BITFIELD with at least one write. Replies with an array of one value per subcommand.
     BitField {
-        /// The binary form of each [`BitStep`](bitfield::BitStep), one after the other.
+        /// The concatenated encodings of the subcommands ([`BitStep`](bitfield::BitStep)).
         steps: &'a [u8],
     },
-    /// INCR, DECR, INCRBY, DECRBY: replies the new value.
+    /// INCR, DECR, INCRBY and DECRBY: replies with the new value.
     Add { delta: i64 },
-    /// INCRBYFLOAT: replies the new value as text.
+    /// INCRBYFLOAT: replies with the new value as text.
     AddFloat {
-        /// What to add, as decimal text.
+        /// The increment, as decimal text.
         delta: &'a [u8],
     },
-    /// DEL, UNLINK: replies 1 if the key existed, else 0.
+    /// DEL and UNLINK: replies with 1 if the key existed, and otherwise with 0.
     Delete,
-    /// Deletes if no row of the key is newer than `version`; of a large collection that is not in memory, no row that concerns all
-    /// of it. Replies 1 or 0; 0 also when the key is gone.
+    /// Deletes the key if none of its rows is newer than `version`. For a large collection that is not
+    /// cached, only rows that apply to the whole key are checked. Replies with 1 if it deleted the key, or
+    /// else 0.
     DeleteIfVersion {
-        /// [`Record::newest_version`] of the record the caller read.
+        /// The [`Record::newest_version`] of the record that the caller read.
         version: Version,
     },
-    /// Deletes if the value is `value`: how MSETNX takes back what it wrote. Replies 1 or 0.
+    /// Deletes the key if its value equals `value`. Replies with 1 if it deleted the key, or else 0.
     DeleteIfEqual {
-        /// The value that may be deleted.
         value: &'a [u8],
     },
-    /// EXPIRE and its kin: replies 1 if the expiry was set (or the key deleted, by a time that has passed), else 0.
+    /// EXPIRE and its variants: replies with 1 if it set the expiry, or else 0. A past time deletes the key.
     Expire {
-        /// The new expiry.
         at: UnixMillis,
-        /// When to set it.
         condition: ExpireCondition,
     },
-    /// PERSIST: replies 1 if an expiry was removed, else 0.
+    /// PERSIST: replies with 1 if it removed an expiry, or else 0.
     Persist,
-    /// Commands on a collection, one after the other. Replies `Replies`.
+    /// A sequence of commands on a collection. Replies with [`RmwReply::Replies`].
     Collection {
-        /// As [`put_command`] has them.
+        /// The commands, each encoded by [`put_command`].
         commands: &'a [u8],
     },
-    /// VC.SET: a value in place of those that the context has seen. Replies `Done`.
+    /// VC.SET: writes a value that replaces the siblings that the context covers. Replies with `Done`.
     SetSibling {
-        /// The binary form of a [`CausalContext`](context::CausalContext).
+        /// An encoded [`CausalContext`](context::CausalContext).
         context: &'a [u8],
         value: &'a [u8],
-        /// When it expires. A time that has passed deletes what the context has seen.
+        /// The new value's expiry. With a time in the past, the covered siblings are only deleted.
         expiry: Option<UnixMillis>,
     },
-    /// VC.DEL: deletes the values that the context has seen. Replies how many there were.
+    /// VC.DEL: deletes the siblings that the context covers, and replies with their number.
     DeleteSiblings {
-        /// The binary form of a [`CausalContext`](context::CausalContext).
+        /// An encoded [`CausalContext`](context::CausalContext).
         context: &'a [u8],
     },
 }
 
 impl Rmw<'_> {
-    /// Whether [`apply_all`] takes `next` after it.
+    /// Whether `next` may follow this RMW in one call to [`apply_all`].
     pub fn may_be_followed_by(&self, next: &Rmw<'_>) -> bool {
         matches!(
             (self, next),
@@ -206,12 +199,12 @@ impl Rmw<'_> {
         )
     }
 
-    /// Whether it replies the value that was there, if any.
+    /// Whether the reply contains the key's previous value, if it had one.
     pub fn returns_old_value(&self) -> bool {
         matches!(self, Rmw::Set { get: true, .. } | Rmw::GetDelete | Rmw::GetExpire { .. })
     }
 
-    /// Whether it looks at the value that was there, and not only at whether there was one and when it expires.
+    /// Whether the RMW reads the key's value, and not only its existence and expiry.
     pub fn needs_value(&self) -> bool {
         !matches!(
             self,
@@ -222,7 +215,7 @@ impl Rmw<'_> {
         )
     }
 
-    /// The places of all elements that it looks at, if it is done on a collection; `None` if it needs all of the key.
+    /// The IDs of the elements that the RMW reads if the key is a collection; `None` if it needs them all.
     pub fn element_ids(&self) -> Option<Vec<ElementId>> {
         match self {
             Rmw::Collection { commands } => elements::element_ids(commands),
@@ -231,12 +224,12 @@ impl Rmw<'_> {
         }
     }
 
-    /// Whether it writes into the actor's sibling cell.
+    /// Whether the RMW has a causal context, and therefore writes the actor's sibling cell.
     pub fn has_context(&self) -> bool {
         matches!(self, Rmw::SetSibling { .. } | Rmw::DeleteSiblings { .. })
     }
 
-    /// How long the value is that it brings; 0 without one.
+    /// The length of the RMW's payload in bytes, or 0 if it has none.
     pub fn value_len(&self) -> usize {
         match self {
             Rmw::Set { value, .. }
@@ -250,7 +243,7 @@ impl Rmw<'_> {
         }
     }
 
-    /// Whether it may write a value: all that deletes is done on a full disk, too.
+    /// Whether the RMW may add data. Deletions are allowed even when the disk is full.
     pub fn needs_space(&self) -> bool {
         if let Rmw::Collection { commands } = self {
             return elements::needs_space(commands);
@@ -266,28 +259,28 @@ impl Rmw<'_> {
     }
 }
 
-/// What a read-modify-write answers.
+/// The reply to a read-modify-write.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RmwReply {
-    /// It was done; nothing more to say.
+    /// The write succeeded.
     Done,
-    /// Its condition did not hold, or there was no value.
+    /// The condition did not hold, or the key had no value.
     Nil,
-    /// A number: a count, a length, a bit, a counter's value.
+    /// A count, a length, a bit, or a counter's value.
     Integer(i64),
-    /// A value.
+    /// A string value.
     Bytes(Vec<u8>),
-    /// What each of several commands on a collection answers, or why it is refused.
+    /// The reply or the error of each command on a collection.
     Replies(Vec<Result<CollectionReply, CollectionError>>),
 }
 
-/// Why a read-modify-write was refused: what it read does not allow it. Displays as Redis's error text.
+/// The reason why a read-modify-write was rejected. Displays as the error reply that the client receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RmwError {
-    /// The value (or the sum's start) is not an integer of 64 bits.
+    /// The value, or the register that the counter is based on, is not a 64-bit integer.
     #[error("ERR value is not an integer or out of range")]
     NotAnInteger,
-    /// The sum leaves 64 bits.
+    /// The sum overflows 64 bits.
     #[error("ERR increment or decrement would overflow")]
     Overflow,
     /// The value or the increment is not a number.
@@ -296,19 +289,19 @@ pub enum RmwError {
     /// The sum of floats is not a finite number.
     #[error("ERR increment would produce NaN or Infinity")]
     NotFinite,
-    /// The string would grow longer than it may be.
+    /// The string would exceed its maximum length.
     #[error("ERR string exceeds maximum allowed size (proto-max-bulk-len)")]
     TooLong,
     /// The value is longer than [`SIBLING_BYTES_MAX`].
     #[error("ERR value exceeds the maximum size of a sibling (8 MiB)")]
     SiblingTooLong,
-    /// The key is a collection, or none of the kind that the command is for.
+    /// The key's type does not match the command.
     #[error("WRONGTYPE Operation against a key holding the wrong kind of value")]
     WrongType,
-    /// The context does not parse.
+    /// The causal context cannot be decoded.
     #[error("BADCONTEXT the context is corrupt, truncated or forged, or belongs to another cluster")]
     BadContext,
-    /// The context has seen what is further ahead of the primary's clock than clocks may differ.
+    /// The context contains a timestamp that is more than `max-clock-drift` ahead of the primary's clock.
     #[error(
         "BADCONTEXT the context is further ahead of the clock of the key's primary than max-clock-drift allows"
     )]
@@ -332,7 +325,7 @@ impl RmwError {
     }
 }
 
-/// The content of a row to be written, owning its bytes.
+/// The body of a row to be written. Unlike [`Body`], it owns its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NewBody {
     /// See [`Body::Tombstone`].
@@ -341,20 +334,20 @@ pub enum NewBody {
     Value(Arc<Vec<u8>>, Option<StringEncoding>),
     /// See [`Body::Counter`].
     Counter {
-        /// The register version the sum counts from.
+        /// The version of the register that the sum is added to.
         base: Version,
         /// The actor's new sum on that base.
         sum: i64,
     },
     /// See [`Body::Siblings`].
     Siblings {
-        /// The register version that the set stands on.
+        /// The version of the register that the sibling set is based on.
         base: Version,
         set: Vec<u8>,
     },
 }
 
-/// A row to be written; its key and version are the caller's.
+/// A row to be written. The caller supplies its key and version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewRow {
     pub cell: Cell,
@@ -363,7 +356,7 @@ pub struct NewRow {
 }
 
 impl NewRow {
-    /// A register row that holds `value` in `form`, or a tombstone if `expiry` has passed at `now`.
+    /// A register row that holds `value`, or a tombstone if `expiry` has passed at `now`.
     fn register(
         value: Vec<u8>,
         form: Option<StringEncoding>,
@@ -380,7 +373,7 @@ impl NewRow {
         NewRow { cell: Cell::Register, body: NewBody::Tombstone, expiry: None }
     }
 
-    /// The row itself, of `key`, under `version`.
+    /// Builds the complete row for `key` and `version`.
     pub fn row<'a>(&'a self, key: KeyRef<'a>, version: Version) -> Row<'a> {
         let body = match &self.body {
             NewBody::Tombstone => Body::Tombstone,
@@ -392,31 +385,31 @@ impl NewRow {
     }
 }
 
-/// What a read-modify-write comes to.
+/// The result of applying a read-modify-write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RmwEffect {
     /// The row to write, or `None` when nothing changes.
     pub row: Option<NewRow>,
-    /// The reply, due once the row is written.
+    /// The reply to send once the row is written.
     pub reply: RmwReply,
-    /// What the operator should know.
+    /// A warning for the operator, if the key has many siblings.
     pub sibling_alert: Option<SiblingAlert>,
 }
 
 /// An alert that a key has many siblings, because its writers do not merge them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiblingAlert {
-    /// [`SIBLINGS_WARN_THRESHOLD`] or more.
+    /// The key has at least [`SIBLINGS_WARN_THRESHOLD`] siblings.
     Many { siblings: usize },
-    /// So many, or so long, that only the newest was kept ([`SIBLINGS_MAX`], [`SIBLINGS_BYTES_MAX`]).
+    /// The siblings reached [`SIBLINGS_MAX`] or exceeded [`SIBLINGS_BYTES_MAX`], so only the newest was kept.
     Merged {
-        /// How many were dropped.
+        /// The number of siblings dropped.
         dropped: usize,
     },
 }
 
 impl RmwEffect {
-    /// The change itself, unless writing it to `key` would exceed the [`limits`].
+    /// Returns the effect unchanged, or an error if writing its row to `key` would exceed the [`limits`].
     pub(crate) fn checked(self, key: KeyRef<'_>) -> Result<RmwEffect, RmwError> {
         self.row.as_ref().map_or(Ok(0), |row| limits::check_row(key, row))?;
         Ok(self)
@@ -431,8 +424,8 @@ impl RmwEffect {
     }
 }
 
-/// What `rmws` come to that are made one after the other, as one row, and what each replies. Each [may
-/// follow](Rmw::may_be_followed_by) the one before it. All else is as for [`apply`].
+/// Like [`apply`], but applies `rmws` in order, and returns one combined row and the reply to each. Each RMW
+/// must be [allowed to follow](Rmw::may_be_followed_by) the previous one.
 pub fn apply_all(
     rmws: &[Rmw<'_>],
     record: &Record,
@@ -452,12 +445,12 @@ pub fn apply_all(
     (elements::row_for(record, write_set, now), replies)
 }
 
-/// What `rmw` does to a key whose newest record is `record`, at wall-clock time `now`.
+/// Computes the effect of `rmw` on a key whose newest record is `record`, at wall-clock time `now`.
 ///
-/// `actor` is the node incarnation whose counter cell an [`Rmw::Add`] may change; the other changes ignore it.
+/// `actor` identifies the writer. An [`Rmw::Add`] updates that actor's counter cell.
 ///
 /// # Panics
-/// If `rmw` has a context: [`apply_in_context`] is for these.
+/// If `rmw` has a causal context. Use [`apply_in_context`] for such RMWs.
 pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Result<RmwEffect, RmwError> {
     if let Rmw::Add { .. } | Rmw::Collection { .. } = rmw {
         let (row, mut replies) = apply_all(std::slice::from_ref(rmw), record, now, actor);
@@ -512,12 +505,11 @@ pub fn apply(rmw: &Rmw<'_>, record: &Record, now: UnixMillis, actor: u64) -> Res
     }
 }
 
-/// What `rmw`, which [has a context](Rmw::has_context), does to a key whose newest record is `record`, at wall-clock
-/// time `now`.
+/// Like [`apply`], for an RMW that [has a causal context](Rmw::has_context).
 ///
-/// `dot` is the node incarnation that writes, and the clock of the version that the row will have. That must come after
-/// every version this node has ever stamped, and after [`newest_version_in_context`]. `record` must have the newest row of the
-/// actor's own cell.
+/// `dot` holds the writing actor and the timestamp of the new row's version. That version must be greater
+/// than [`newest_version_in_context`] and than every version that this node has assigned. `record` must
+/// contain the newest row of the actor's own cell.
 ///
 /// # Panics
 /// If `rmw` has no context.
@@ -537,10 +529,10 @@ pub fn apply_in_context(
     }
 }
 
-/// What a change that has a context must be stamped after: the greatest version that `record` or the context knows of.
+/// The greatest version in `record` or in the RMW's causal context. The new row's version must exceed it.
 ///
 /// # Errors
-/// [`RmwError::BadContext`] if the context does not parse.
+/// [`RmwError::BadContext`] if the context cannot be decoded.
 pub fn newest_version_in_context(rmw: &Rmw<'_>, record: &Record) -> Result<Version, RmwError> {
     let (Rmw::SetSibling { context, .. } | Rmw::DeleteSiblings { context }) = rmw else {
         return Ok(record.newest_version());
@@ -548,12 +540,12 @@ pub fn newest_version_in_context(rmw: &Rmw<'_>, record: &Record) -> Result<Versi
     siblings::seen(record, context)
 }
 
-/// The value of a live key with its form and expiry, counters summed up.
+/// The string value of a live key, with its encoding and expiry. Counters are already summed.
 struct LiveValue<'a> {
     value: Cow<'a, [u8]>,
     form: Option<StringEncoding>,
     expiry: Option<UnixMillis>,
-    /// It is one of several.
+    /// Whether the key has siblings, of which this value is the newest.
     is_sibling: bool,
 }
 
@@ -562,19 +554,19 @@ impl<'a> LiveValue<'a> {
         let value = match record.view(now)? {
             ValueView::Bytes(bytes) => Cow::Borrowed(bytes),
             ValueView::Integer(number) => Cow::Owned(number.to_string().into_bytes()),
-            // See `elements`.
+            // The `elements` module handles collections.
             ValueView::Elements(_) => return None,
         };
         let (form, expiry) = (record.encoding(now), record.expiry(now));
         Some(LiveValue { value, form, expiry, is_sibling: record.has_siblings() })
     }
 
-    /// Whether Redis would hold it as it holds what was changed in place.
+    /// Whether Redis would store the value in the `raw` encoding, as it does after an in-place edit.
     fn is_raw(&self) -> bool {
         self.form == Some(StringEncoding::Raw) || self.value.len() > EMBSTR_BYTES_MAX
     }
 
-    /// A register row with `value` in place of the present one, keeping the expiry; without a live key, a new one.
+    /// A register row that holds `value`. It keeps the expiry of `live`, if the key exists.
     fn with_value(
         live: Option<&LiveValue<'_>>,
         value: Vec<u8>,
@@ -585,7 +577,7 @@ impl<'a> LiveValue<'a> {
     }
 }
 
-/// A length as a reply. Strings are at most [`STRING_BYTES_MAX`] long, so this never saturates.
+/// A string length as a reply. Strings have at most [`STRING_BYTES_MAX`] bytes, so this never saturates.
 fn length_reply(bytes: usize) -> RmwReply {
     RmwReply::Integer(i64::try_from(bytes).unwrap_or(i64::MAX))
 }

@@ -1,10 +1,10 @@
-//! SET with conditions, GETDEL, and the deletions.
+//! Conditional SET, GETDEL, and deletions.
 
 use gyre_storage::{StringEncoding, UnixMillis};
 
 use super::{ExpiryChange, LiveValue, NewRow, RmwEffect, RmwReply, SetCondition};
 
-/// SET: the reply with `get` is the old value whether or not the condition held, as in Redis 7.
+/// SET. With `get`, the reply is the old value whether or not the condition held, as in Redis 7.
 pub(super) fn set(
     live: Option<&LiveValue<'_>>,
     now: UnixMillis,
@@ -34,7 +34,7 @@ pub(super) fn set(
     RmwEffect::write(NewRow::register(value.to_vec(), form, expiry, now), reply)
 }
 
-/// The value and `Done` if it `is_satisfied`, else nothing and `Nil`.
+/// If `is_satisfied`, writes `value` and replies with `Done`. Otherwise replies with `Nil`.
 pub(super) fn set_if(
     is_satisfied: bool,
     now: UnixMillis,
@@ -55,7 +55,7 @@ pub(super) fn get_delete(live: Option<LiveValue<'_>>) -> RmwEffect {
     }
 }
 
-/// A tombstone and 1 if `is_satisfied`, else nothing and 0.
+/// If `is_satisfied`, writes a tombstone and replies with 1. Otherwise replies with 0.
 pub(super) fn delete_if(is_satisfied: bool) -> RmwEffect {
     if is_satisfied {
         RmwEffect::write(NewRow::tombstone(), RmwReply::Integer(1))

@@ -1,8 +1,9 @@
-//! VC.SET and VC.DEL: writes with a context, each into the sibling cell of the actor that serves it.
+//! VC.SET and VC.DEL: writes with a causal context. Each writes the sibling cell of the actor that runs it.
 //!
-//! The actor takes all that it and the replicas it has read know, drops what the context has seen, adds the new value
-//! under a new dot, and writes the result as its own cell. A row so written descends from the actor's earlier ones: the
-//! caller must see to it that `record` has the newest of them.
+//! The actor merges the siblings of all replicas that it has read, and drops those that the context covers.
+//! It adds the new value under a new dot (the write's ID in the dotted version vector), and writes the result
+//! to its own cell. That row supersedes the actor's earlier rows, so the caller must ensure that `record`
+//! contains the newest of them.
 
 use gyre_storage::siblings::{Dot, PLAIN, Sibling, SiblingSet};
 use gyre_storage::{Cell, Hlc, Record, UnixMillis, Version};
@@ -12,16 +13,17 @@ use super::{NewBody, NewRow, RmwEffect, RmwError, RmwReply, SiblingAlert};
 
 /// The sibling count at which the operator is warned that writers do not merge.
 pub const SIBLINGS_WARN_THRESHOLD: usize = 25;
-/// A write that would leave so many siblings keeps only the newest.
+/// A write that would leave this many siblings keeps only the newest.
 pub const SIBLINGS_MAX: usize = 100;
-/// The longest value of VC.SET. All siblings of a key are written together.
+/// Maximum length of a VC.SET value. It is limited because all siblings of a key are written in one row.
 pub const SIBLING_BYTES_MAX: usize = 8 << 20;
-/// A write that would leave more bytes of siblings keeps only the newest.
+/// A write that would leave siblings with a greater total size keeps only the newest.
 pub const SIBLINGS_BYTES_MAX: usize = 32 << 20;
-/// A key that so many actors have written moves to a new base, without the actors of which nothing is left.
+/// Once more than this many actors have written a key, its sibling set moves to a new base version, and the
+/// actors without a sibling are pruned from its version vector.
 pub const ACTORS_REBASE_THRESHOLD: usize = 256;
 
-/// VC.SET: a value whose time has passed at `now` only replaces.
+/// VC.SET. If `expiry` has passed at `now`, it removes the covered siblings but adds no value.
 pub(super) fn set(
     record: &Record,
     now: UnixMillis,
@@ -42,8 +44,8 @@ pub(super) fn set(
     Ok(RmwEffect { row: Some(row), reply: RmwReply::Done, sibling_alert })
 }
 
-/// VC.DEL: answers how many values it has deleted. Writes nothing if the context has seen nothing that is not known to
-/// be replaced already.
+/// VC.DEL: replies with the number of siblings deleted. Writes nothing if all writes that the context covers
+/// are already known to be superseded.
 pub(super) fn delete(
     record: &Record,
     now: UnixMillis,
@@ -66,18 +68,18 @@ pub(super) fn delete(
 /// See [`super::newest_version_in_context`].
 pub(super) fn seen(record: &Record, context: &[u8]) -> Result<Version, RmwError> {
     let context = CausalContext::decode(context).map_err(|_| RmwError::BadContext)?;
-    // Sets know of events whose rows are void, too.
+    // The version vectors also cover writes whose rows have been superseded.
     let state = record.sibling_state();
     let event = state.set.seen().newest().max(context.seen.newest());
     let event = Version { hlc: Hlc(event), node: u64::MAX };
     Ok(record.newest_version().max(state.base).max(context.base).max(event))
 }
 
-/// What is known of a key when it is written with a context.
+/// A key's sibling state, combined with the causal context of a write.
 struct SiblingMerge<'a> {
     base: Version,
     set: SiblingSet<'a>,
-    /// The value that was written without a context, if no context has seen it.
+    /// The dot of the plain value (one written without a context), unless a context has covered it.
     plain: Option<Dot>,
     context: CausalContext,
 }
@@ -88,10 +90,11 @@ impl<'a> SiblingMerge<'a> {
         let state = record.sibling_state();
         let base = state.base.max(context.base);
         if context.base != base {
-            // Of the value without a context another one was seen. Dots of siblings are never repeated, on no base.
+            // The context saw an older plain value. Its other entries remain valid, because the dots of
+            // siblings are never reused, even on another base.
             context.seen.retain(|actor| actor != PLAIN);
         }
-        // The context has seen the key set or deleted, and this node has not: all that is known here was replaced.
+        // If the context has seen a SET or DEL that this node has not, all local siblings are superseded.
         let is_replaced = base > state.base;
         let mut set = if is_replaced { SiblingSet::default() } else { state.set };
         set.retain(|sibling| sibling.is_live(now));
@@ -104,7 +107,7 @@ impl<'a> SiblingMerge<'a> {
         self.plain = self.plain.filter(|&plain| !self.set.seen().covers(plain));
     }
 
-    /// The row to write, within all bounds.
+    /// Enforces the limits on siblings and actors, and builds the row to write.
     fn into_row(mut self, dot: Dot) -> (NewRow, Option<SiblingAlert>) {
         let sibling_alert = self.enforce_limits();
         if self.set.seen().len() > ACTORS_REBASE_THRESHOLD {
@@ -117,7 +120,8 @@ impl<'a> SiblingMerge<'a> {
         (NewRow { cell: Cell::Siblings { actor: dot.actor }, body, expiry: None }, sibling_alert)
     }
 
-    /// Keeps only the newest sibling if there are too many; says how many there are if they are many.
+    /// Keeps only the newest sibling if a limit is exceeded. Returns an alert in that case, or if the count
+    /// has reached the warning threshold.
     fn enforce_limits(&mut self) -> Option<SiblingAlert> {
         let siblings = self.set.siblings().len() + usize::from(self.plain.is_some());
         let bytes: usize = self.set.siblings().iter().map(|sibling| sibling.value.len()).sum();

@@ -1,4 +1,5 @@
-//! What every read-modify-write does, with Redis 7.2's edge cases, and the agreement with a model of a string key.
+//! Tests of each read-modify-write, including Redis 7.2's edge cases, and a comparison with a model of a
+//! string key.
 
 use gyre_collections::CollectionReply;
 use gyre_storage::{Body, Cell, Hlc, KeyRef, Record, StringEncoding, UnixMillis, Version};
@@ -27,7 +28,7 @@ fn expired() -> Record {
     string(b"7", Some(NOW))
 }
 
-/// A counter of total 17: a register 10 and two actors' sums.
+/// A counter with the value 17: a register that holds 10, plus the sums of two actors.
 fn counter(expiry: Option<UnixMillis>) -> Record {
     let base = string(b"10", expiry);
     [(ACTOR, 3), (9, 4)].into_iter().fold(base, |record, (actor, sum)| {
@@ -46,7 +47,7 @@ fn run(rmw: Rmw<'_>, record: &Record) -> RmwEffect {
     apply(&rmw, record, NOW, ACTOR).unwrap()
 }
 
-/// The record after the change, stamped with a version above all others.
+/// Applies `rmw` with a version above all others. Returns the new record and the reply.
 fn after(rmw: Rmw<'_>, record: &Record) -> (Record, RmwReply) {
     let effect = run(rmw, record);
     let stamp = Version { hlc: Hlc(record.newest_version().hlc.0 + 1), node: 1 };
@@ -211,7 +212,7 @@ fn strings_have_the_form_that_redis_gives_them() {
             None
         );
     }
-    // Nothing is written where neither the value nor its form changes.
+    // Nothing is written if neither the value nor its encoding changes.
     assert_eq!([run(edits[0], &raw).row, run(edits[2], &raw).row], [None, None]);
     assert_eq!(
         after(append(b"17"), &Record::ABSENT).0.encoding(NOW),
@@ -341,7 +342,7 @@ fn conditional_deletes_preserve_concurrent_writes() {
     assert_eq!(run(equal(b""), &Record::ABSENT).reply, RmwReply::Integer(0));
 }
 
-/// Rows: the present expiry; columns: condition, whether EXPIRE to `SOON` is done.
+/// Each case lists the current expiry and the conditions under which an EXPIRE to `SOON` succeeds.
 #[test]
 fn expire_honors_its_conditions() {
     use ExpireCondition::{Always, Gt, Lt, Nx, Xx, XxLt};
@@ -395,7 +396,7 @@ fn any_expiry() -> impl Strategy<Value = ExpiryChange> {
     ]
 }
 
-/// A read-modify-write of kind `kind`; the other arguments fill whatever fields it has.
+/// Builds the RMW variant that `kind` selects, and fills its fields from the other arguments.
 fn rmw_of(kind: u8, value: &[u8], number: i64, expiry: ExpiryChange, get: bool) -> Rmw<'_> {
     let size = number.unsigned_abs();
     let condition = [SetCondition::Always, SetCondition::Nx, SetCondition::Xx][(size % 3) as usize];
@@ -463,7 +464,7 @@ proptest! {
         }
     }
 
-    /// A history of changes of one key, seen by clients, is that of a plain optional string with an expiry.
+    /// To clients, a key under any sequence of RMWs behaves like an optional string with an expiry.
     #[test]
     fn histories_agree_with_a_string_variable(
         steps in prop::collection::vec((any::<u8>(), any_value(), -500i64..500, any_expiry(), any::<bool>()), 1..30),
@@ -483,7 +484,7 @@ proptest! {
 
 type Variable = Option<(Vec<u8>, Option<UnixMillis>)>;
 
-/// The model: what each change makes of a variable. Where a change has a condition, its reply says if it held.
+/// The model's state after `rmw`. For some conditional RMWs, `reply` shows whether the condition held.
 fn model_after(old: Variable, rmw: &Rmw<'_>, reply: &RmwReply) -> Variable {
     let old_expiry = old.as_ref().and_then(|(_, expiry)| *expiry);
     let changed = |effect: ExpiryChange| match effect {

@@ -1,7 +1,7 @@
-//! The binary form of read-modify-writes and of their answers, inside peer messages.
+//! The encoding of read-modify-writes and their replies in peer messages.
 //!
-//! One byte says which; then come the fixed fields, little-endian; then the value, to the end. Decoding borrows,
-//! checks everything and allocates nothing but the reply's own bytes.
+//! A tag byte is followed by the fixed-size fields, little-endian, and then by the value, which extends to
+//! the end. Decoding validates all input and borrows from it. Only a reply's contents are copied.
 
 use gyre_collections::{CollectionError, CollectionReply};
 use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
@@ -9,7 +9,7 @@ use gyre_storage::{Hlc, StringEncoding, UnixMillis, Version, varint};
 use super::context::CausalContext;
 use super::{ExpireCondition, ExpiryChange, Rmw, RmwError, RmwReply, SetCondition, bitfield};
 
-/// The bytes are not a read-modify-write, or not an answer to one.
+/// The bytes are not a valid encoding of a read-modify-write or of its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed read-modify-write")]
 pub struct MalformedRmw;
@@ -34,7 +34,7 @@ const COLLECTION: u8 = 17;
 const BIT_FIELD: u8 = 18;
 
 impl<'a> Rmw<'a> {
-    /// Appends the binary form to `out`.
+    /// Appends the encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Rmw::Set { value, form, condition, expiry, get } => {
@@ -82,7 +82,7 @@ impl<'a> Rmw<'a> {
             Rmw::Persist => out.push(PERSIST),
             Rmw::SetSibling { context, value, expiry } => {
                 out.push(SET_SIBLING);
-                // Bounded by TOKEN_BYTES_MAX where it comes from.
+                // The length fits, because the context comes from a token of at most `TOKEN_BYTES_MAX` bytes.
                 out.extend_from_slice(&u32::try_from(context.len()).unwrap_or(u32::MAX).to_le_bytes());
                 out.extend_from_slice(context);
                 put_expiry(out, expiry.map_or(ExpiryChange::Clear, ExpiryChange::At));
@@ -93,7 +93,7 @@ impl<'a> Rmw<'a> {
         }
     }
 
-    /// Reads what [`Rmw::encode`] wrote; `bytes` must hold nothing else.
+    /// Decodes the output of [`Rmw::encode`]. Trailing bytes are an error.
     pub fn decode(bytes: &'a [u8]) -> Result<Rmw<'a>, MalformedRmw> {
         let mut reader = Reader(bytes);
         let rmw = match reader.u8()? {
@@ -155,11 +155,11 @@ const NIL: u8 = 2;
 const INTEGER: u8 = 3;
 const BYTES: u8 = 4;
 const REPLIES: u8 = 5;
-/// In the place of an answer; none begins so.
+/// Marks an error in a list of replies. No encoded [`CollectionReply`] starts with this byte.
 const ERROR: u8 = 0xff;
 
 impl RmwReply {
-    /// Appends the binary form to `out`.
+    /// Appends the encoding to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             RmwReply::Done => out.push(DONE),
@@ -181,7 +181,7 @@ impl RmwReply {
         }
     }
 
-    /// Reads what [`RmwReply::encode`] wrote; `bytes` must hold nothing else.
+    /// Decodes the output of [`RmwReply::encode`]. Trailing bytes are an error.
     pub fn decode(bytes: &[u8]) -> Result<RmwReply, MalformedRmw> {
         let mut reader = Reader(bytes);
         let reply = match reader.u8()? {
@@ -216,7 +216,7 @@ fn decode_reply(bytes: &[u8]) -> Result<Result<CollectionReply, CollectionError>
 }
 
 impl RmwError {
-    /// The error's number on the wire. Numbers are never reused.
+    /// The error's code on the wire. Codes are never reused.
     pub fn code(self) -> u8 {
         match self {
             RmwError::NotAnInteger => 1,
@@ -233,7 +233,7 @@ impl RmwError {
         }
     }
 
-    /// The error of number `code`.
+    /// The inverse of [`RmwError::code`].
     pub fn from_code(code: u8) -> Result<RmwError, MalformedRmw> {
         Ok(match code {
             1 => RmwError::NotAnInteger,
@@ -265,12 +265,12 @@ fn put_expiry(out: &mut Vec<u8>, expiry: ExpiryChange) {
     }
 }
 
-/// A context that parses.
+/// Returns `context` if it is a valid encoded [`CausalContext`].
 fn checked(context: &[u8]) -> Result<&[u8], MalformedRmw> {
     CausalContext::decode(context).map(|_| context).map_err(|_| MalformedRmw)
 }
 
-/// Takes fields off the front of a message.
+/// Reads fields from the front of a message.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -304,7 +304,7 @@ impl<'a> Reader<'a> {
         Ok(Version { hlc: Hlc(self.u64()?), node: self.u64()? })
     }
 
-    /// That of a value that is written whatever was there.
+    /// Reads the expiry of a newly written value, for which [`ExpiryChange::Keep`] is invalid.
     fn new_expiry(&mut self) -> Result<Option<UnixMillis>, MalformedRmw> {
         match self.expiry()? {
             ExpiryChange::Clear => Ok(None),

@@ -14,12 +14,12 @@ pub enum GcEffect {
         bytes: Vec<u8>,
     },
     /// Raise these GC watermarks ([`gyre_storage::Store::raise_gc_watermarks`]). Pass the result to
-    /// [`TombstoneGc::raised`](super::TombstoneGc::raised).
+    /// [`TombstoneGc::on_watermarks_raised`](super::TombstoneGc::on_watermarks_raised).
     RaiseWatermarks(Vec<(Slot, GcWatermark)>),
     /// Run a step of tombstone GC ([`gyre_storage::Store::purge_slots`]). Pass the result to
-    /// [`TombstoneGc::purged`](super::TombstoneGc::purged).
+    /// [`TombstoneGc::on_purged`](super::TombstoneGc::on_purged).
     Purge {
-        /// The slots, each with the position prefix at which to resume.
+        /// The slots, each with the ring position at which to resume.
         slots: Vec<(Slot, Option<u64>)>,
         /// Maximum number of keys to examine across all slots.
         keys: usize,
@@ -31,6 +31,7 @@ pub enum GcEffect {
 pub struct GcStatus {
     /// Keys examined.
     pub keys_examined: u64,
+    /// Keys removed.
     pub keys: u64,
     /// Rows removed.
     pub rows: u64,
@@ -46,7 +47,7 @@ pub struct GcStatus {
 }
 
 impl GcStatus {
-    /// All nodes that block tombstone GC, sorted by id.
+    /// All nodes that block tombstone GC, sorted by ID.
     pub fn blocked_by(&self) -> Vec<NodeId> {
         let mut nodes = [self.unresponsive.as_slice(), self.holding_old_data.as_slice()].concat();
         nodes.sort_unstable();

@@ -4,10 +4,11 @@
 //! Each node tracks how long it has observed each member to be down, and persists that periodically. Downtime
 //! accrues only while the observer runs and sees a majority of the members up, so neither a shutdown of the
 //! whole cluster nor the isolation of the observer counts. It resets when the member is seen up or has
-//! restarted. Once a member's downtime exceeds the grace period, the observer gossips a vote against it
+//! restarted. Once a member's downtime exceeds the grace period, the observer gossips a vote to expire it
 //! ([`DowntimeTracker::votes`]).
 //!
-//! A member expires ([`Topology::expire_member`](crate::topology::Topology::expire_member)) when all of the following hold:
+//! A member expires ([`Topology::expire_member`](crate::topology::Topology::expire_member)) when all of the
+//! following hold:
 //!
 //! - *Every other* unexpired member is up and votes for the expiry. Tombstone GC cannot proceed while another
 //!   member is down, so a smaller quorum would gain nothing, and any member that has seen the node recently
@@ -37,8 +38,8 @@ pub const VOTES_MAX: usize = 16;
 /// Cap on the time counted between two steps. A longer gap means that the process was frozen and observed
 /// nothing.
 const STEP_MAX: Duration = Duration::from_secs(10);
-/// Downtimes are persisted this many times per grace period, but at most once per `SAVE_EVERY_MIN`. A crash
-/// loses up to one interval.
+/// Downtimes are persisted this many times per grace period, but at most once per `SAVE_INTERVAL_MIN`. A
+/// crash loses up to one interval.
 const SAVES_PER_GRACE: u32 = 72;
 const SAVE_EVERY_MIN: Duration = Duration::from_secs(1);
 const VERSION: u8 = 1;
@@ -111,8 +112,9 @@ impl DowntimeTracker {
         self.downtimes.get(&member).map(|downtime| downtime.duration)
     }
 
-    /// Advances to `now`. `observed` covers all other members of `ring`, `expired_members` holds the members that have
-    /// already expired, and `is_complete` says whether this node has computed its own retention floor.
+    /// Advances to `now`. `observed` covers all other members of `ring`, `expired_members` holds the members
+    /// that have already expired, and `has_complete_data` says whether this node has computed its own
+    /// retention floor.
     pub fn step(
         &mut self,
         now: MonoMicros,
@@ -175,7 +177,8 @@ impl DowntimeTracker {
         has_changed || (!self.downtimes.is_empty() && now.since(self.saved_at) >= every)
     }
 
-    /// `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`, little-endian, ascending by member.
+    /// `version u8 = 1 | count u16 × { member, incarnation, milliseconds: u64 }`, little-endian, ascending by
+    /// member.
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         put_count(&mut out, self.downtimes.len());

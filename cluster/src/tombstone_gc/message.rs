@@ -1,7 +1,8 @@
 //! Wire format of the progress reports that replicas exchange for tombstone GC.
 //!
 //! ```text
-//! number u64 | part u16 | is last u8 | count u16 × { first slot, last slot: u16 | verified, hidden, settled: u64 }
+//! number u64 | part u16 | is last u8
+//! | count u16 × { first slot, last slot: u16 | verified, hidden, settled: u64 }
 //! ```
 //! Integers are little-endian. A complete report consists of all parts with the same number, in order. Slots
 //! are in ascending order.
@@ -13,12 +14,12 @@ use crate::wire::{Malformed, Reader, put_count};
 /// Maximum number of slot ranges per message, which keeps it under 32 KiB.
 const REPORTS_MAX: usize = 1_024;
 
-/// A replica's GC progress in one slot. Each field states a fact that stays true.
+/// A replica's GC progress in one slot. Each field is a lower bound, so it stays valid as time passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotReport {
-    /// The time up to which it has verified the slot against every other replica.
+    /// The time up to which the replica has verified the slot against every other replica.
     pub verified: Hlc,
-    /// The watermark up to which it hides dead keys.
+    /// The watermark up to which the replica hides dead (deleted or expired) keys.
     pub hidden: Hlc,
     /// The watermark for which a further anti-entropy session has shown that no counter depends on a dead
     /// key.

@@ -3,15 +3,15 @@
 //! If a tombstone is removed too early, the deleted data can return from a replica, a hint or an orphaned row
 //! that the tombstone never reached (Cassandra's "zombies"). Age alone is therefore not enough. The replicas
 //! of a slot agree on a *GC watermark*, a timestamp below which no write is still in flight, and remove only
-//! keys that are dead at the watermark. It advances in three phases ([`gyre_storage::GcWatermark`] explains
-//! why):
+//! keys that are *dead* (deleted or expired) at the watermark. The watermark advances in three phases
+//! ([`gyre_storage::GcWatermark`] explains why):
 //!
-//! 1. **Hidden.** A replica hides the keys that are dead at the watermark. The watermark must be older than
-//!    the grace period, than the time up to which all replicas of the slot have been verified against each
-//!    other ([`VerifiedTimes`]), and than any data that a member holds for other nodes, with or without a hint
-//!    ([`retention`]). Replicas report their verified times, and members gossip their *retention floor*. A member
-//!    that is down reports nothing new, so it blocks the watermark until it has been down for longer than the
-//!    grace period and expires ([`member_expiry`]).
+//! 1. **Hidden.** A replica hides the keys that are dead at the watermark. The watermark must be at least the
+//!    grace period in the past. It must also be older than the time up to which all replicas of the slot have
+//!    been verified against each other ([`VerifiedTimes`]), and older than any data that a member holds for
+//!    other nodes, with or without a hint ([`retention`]). Replicas report their verified times, and members
+//!    gossip their *retention floor*. A member that is down reports nothing new, so it blocks the watermark
+//!    until it has been down for longer than the grace period and expires ([`member_expiry`]).
 //! 2. **Counted.** All replicas have reported that they hide those keys.
 //! 3. **Purged.** All replicas have reported another anti-entropy session with each other since phase 2 (they
 //!    have *settled*). Any increment that was applied on top of a dead register while that was still possible
@@ -21,13 +21,14 @@
 //! Otherwise a counter that restarted from zero next to a tombstone could fall below the next watermark while
 //! the tombstone still exists, and be mistaken for part of the dead key.
 //!
-//! Reports state facts that stay true, so the protocol needs no rounds, leader or votes. Each replica takes
-//! the minimum of all reports whenever it rises, and adopts any `hidden` watermark of another replica.
-//! Watermarks advance in increments of a third of the grace period, identical on all replicas and staggered
-//! across slots, because each advance rehashes the slot's Merkle tree.
+//! Reported values are lower bounds that stay valid, so the protocol needs no rounds, leader or votes. Each
+//! replica takes the minimum of all reports whenever it rises, and adopts any `hidden` watermark of another
+//! replica. Watermarks advance in increments of a third of the grace period, identical on all replicas and
+//! staggered across slots, because each advance rehashes the slot's Merkle tree.
 //!
-//! This is a state machine. The shell calls [`step`](TombstoneGc::step) periodically (see [`wait`](TombstoneGc::wait)),
-//! passes in messages and results, and performs the effects.
+//! This is a state machine. The shell calls [`step`](TombstoneGc::step) periodically (see
+//! [`next_step_delay`](TombstoneGc::next_step_delay)), passes in messages and results, and performs the
+//! effects.
 
 mod api;
 pub mod member_expiry;
@@ -108,7 +109,7 @@ pub struct TombstoneGc {
     peers: PeerReports,
     /// Slots with rows to remove, and the progress of each pass.
     waiting: BTreeMap<Slot, Pass>,
-    /// Round-robin cursor into `waiting`.
+    /// Round-robin cursor into `pending_passes`.
     cursor: Slot,
     removal: Removal,
     /// Watermarks that are being persisted.
@@ -174,8 +175,8 @@ impl TombstoneGc {
         self.ring = ring;
     }
 
-    /// Sets the expired members, which GC ignores. Call this before passing the floor of any member that
-    /// already knows of these expiries.
+    /// Sets the expired members, which GC ignores. Call this before passing the retention floor of any member
+    /// that already knows of these expiries.
     pub fn set_expired_members(&mut self, expired_members: BTreeSet<NodeId>) {
         self.expired_members = expired_members;
     }
@@ -203,9 +204,9 @@ impl TombstoneGc {
         Ok(())
     }
 
-    /// Advances to `now`. `verified` holds this node's verified times, and `retention_floors` the members' retention
-    /// floors. While any member is expired, `retention_floors` must include only nodes that are known to reject its
-    /// data.
+    /// Advances to `now`. `verified` holds this node's verified times, and `retention_floors` the members'
+    /// retention floors. While any member is expired, `retention_floors` must include only nodes that are
+    /// known to reject its data.
     pub fn step(
         &mut self,
         now: Now,
@@ -224,8 +225,8 @@ impl TombstoneGc {
         self.remove(now.mono, effects);
     }
 
-    /// Handles the result of [`GcEffect::RaiseWatermarks`]. `is_stored` is `true` if the watermarks are durable, and
-    /// `false` if the store failed.
+    /// Handles the result of [`GcEffect::RaiseWatermarks`]. `is_stored` is `true` if the watermarks are
+    /// durable, and `false` if the store failed.
     pub fn raised(&mut self, now: MonoMicros, clock: Hlc, is_stored: bool) {
         let Some(raised) = self.raising.take() else { return };
         if !is_stored {

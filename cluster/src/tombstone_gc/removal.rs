@@ -15,14 +15,14 @@ const STEP_KEYS: usize = 256;
 const STEP_SLOTS: usize = 256;
 /// Pause after a step, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 9;
-/// Minimum pause after a pass that skipped busy keys.
+/// Minimum pause after a pass that skipped *busy* keys: keys that were being written or have hints.
 const PAUSE_AFTER_BUSY: Duration = Duration::from_secs(1);
 
 /// Progress of a pass that removes the rows of one slot that are dead at `watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
     watermark: Hlc,
-    /// The position prefix at which to resume.
+    /// The ring position at which to resume.
     from: Option<u64>,
     /// Whether busy keys were skipped, so that the pass must be repeated.
     is_partial: bool,

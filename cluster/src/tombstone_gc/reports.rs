@@ -59,7 +59,7 @@ impl PeerReports {
         std::mem::replace(&mut peer_report.checksum, checksum) != checksum
     }
 
-    /// The progress of `peer` in `slot`, if reported within [`TTL`].
+    /// The progress of `peer` in `slot`, if reported within [`REPORT_TTL`].
     pub(super) fn get(&self, now: MonoMicros, peer: NodeId, slot: Slot) -> Option<SlotReport> {
         let peer_report = self.0.get(&peer).filter(|peer_report| now.since(peer_report.at) <= TTL)?;
         let at = peer_report.reports.partition_point(|report| report.last < slot);

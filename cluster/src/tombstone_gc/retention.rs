@@ -1,5 +1,6 @@
-//! The *retention floor*: the timestamp of the oldest data that a node holds for other nodes. Tombstone GC
-//! must not pass it on any node, or delivering that data could resurrect deleted keys.
+//! The *retention floor*: the timestamp of the oldest data that a node holds for other nodes. The GC
+//! watermark must not pass the retention floor of any node, or delivering that data could resurrect deleted
+//! keys.
 //!
 //! Such data takes three forms. A hint names a key for which another node missed rows. A repair mark says
 //! that other nodes missed rows that no hint names. *Orphaned rows* belong to slots that the node does not
@@ -16,14 +17,14 @@ use crate::ring::Ring;
 /// Page limits of the scan, in keys and bytes.
 const PAGE_KEYS: usize = 256;
 const PAGE_BYTES: usize = 256 << 10;
-/// Number of bits below the slot in a position prefix.
+/// Number of bits below the slot in a ring position prefix.
 const SLOT_SHIFT: u32 = 18;
 
 /// The node whose retention floor is computed.
 #[derive(Clone, Debug)]
 pub struct RowHolder {
     pub node: NodeId,
-    /// The actor id of its current process.
+    /// The actor ID of its current process.
     pub actor: Actor,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of tombstone GC across cores with in-memory stores, including failures.
+//! Tests of tombstone GC on several replicas with in-memory stores, including failures.
 
 use gyre_storage::{Body, Cell, KeyRef, PurgeStep, Record, Row, SlotRun, Store, Version};
 
@@ -471,8 +471,8 @@ fn orphaned_rows_are_deleted_unless_recent_hinted_or_needed_by_the_actor() {
     put(&foreign[2], 5, Some(8), None);
     assert_eq!(floor_at(10, 8), clock(4), "the current actor still needs its cell");
     assert!(read(&foreign[2]).is_absent());
-    assert_ne!(holder.actor.current(), 9, "so it rotates its actor");
-    assert_eq!(floor_at(10, 8), clock(10), "and the next pass deletes the record");
+    assert_ne!(holder.actor.current(), 9, "the node has rotated its actor");
+    assert_eq!(floor_at(10, 8), clock(10), "the next pass deletes the record");
     assert!(read(&foreign[1]).is_absent());
     put(&foreign[3], 3, None, Some(4));
     assert_eq!(floor_at(10, 8), clock(3));

@@ -126,7 +126,8 @@ impl TombstoneGc {
     }
 
     /// Returns the minimum progress of all replicas of `slot` (`None` if any lacks a recent report), and the
-    /// highest `hidden` watermark of another replica, which that replica derived from reports by all.
+    /// highest `hidden` watermark of another replica, which that replica derived from the reports of all
+    /// replicas.
     fn aggregate_reports(
         &mut self,
         now: MonoMicros,
@@ -187,8 +188,8 @@ fn other_replicas<'a>(
     ring.replicas(slot).iter().filter(move |replica| **replica != node && !expired_members.contains(replica))
 }
 
-/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in `expired_members`, since
-/// its disk was last empty.
+/// Whether `node` has completed anti-entropy for each of its slots, with every replica not in
+/// `expired_members`, since its disk was last empty.
 pub fn is_fully_repaired(
     verified: &VerifiedTimes,
     ring: &Ring,

@@ -118,7 +118,7 @@ impl Directive {
 }
 
 impl Topology {
-    /// Issues a directive at version `at`, which must be newer than every version that this node knows.
+    /// Issues a directive at `version`, which must be newer than every version that this node knows.
     /// Returns `false` if there is no such member or the directive is out of bounds.
     pub fn set_directive(&mut self, member: NodeId, at: Version, directive: Directive) -> bool {
         let is_valid = self.members.contains_key(&member) && directive.is_valid();
@@ -128,7 +128,7 @@ impl Topology {
         is_valid
     }
 
-    /// Sets the desired replication factor at version `at`. Returns `false` if it is out of bounds.
+    /// Sets the desired replication factor at `version`. Returns `false` if it is out of bounds.
     pub fn set_replication_factor(&mut self, at: Version, factor: u8) -> bool {
         let is_valid = (1..=REPLICATION_FACTOR_MAX).contains(&factor);
         if is_valid {
@@ -137,7 +137,7 @@ impl Topology {
         is_valid
     }
 
-    /// Issues directives at version `at` that keep the ring as it is, canceling all pending joins and
+    /// Issues directives at `version` that keep the ring as it is, canceling all pending joins and
     /// departures.
     pub fn cancel_pending_changes(&mut self, at: Version) {
         let desired = self.desired_layout();
@@ -153,7 +153,7 @@ impl Topology {
         }
     }
 
-    /// Forced recovery: removes the owners `lost` at version `at`, although no majority remains to decide
+    /// Forced recovery: removes the owners `lost` at `version`, although no majority remains to decide
     /// that. Returns `false` if no owner would remain.
     ///
     /// An operator must have declared these nodes, or their disks, permanently lost. Data that only they held

@@ -12,7 +12,7 @@ use super::Topology;
 use crate::node::NodeId;
 use crate::wire::{Malformed, Reader};
 
-/// The expiry of a member. Expiries of one member are ordered by `incarnation`, then by `returned`.
+/// The expiry of a member. Expiries of one member are ordered by `incarnation`, then by `rejoin_incarnation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberExpiry {
     /// The member's incarnation when it expired. Never zero.

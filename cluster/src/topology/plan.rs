@@ -13,14 +13,14 @@ use crate::paxos::Voter;
 use crate::ring::{Ring, RingMember, VNODES_MAX};
 use crate::wire::{Malformed, Reader, put_count, put_option, put_text};
 
-/// The bits of an epoch above this position are its era.
+/// The bits of an epoch above this position are its era ([`Plan::era`]).
 pub(super) const ERA_SHIFT: u32 = 48;
 
 /// One node's share of the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OwnerShare {
-    /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node has lost its
-    /// disk since, it has lost its Paxos promises and has no vote.
+    /// The node's [`Member::disk_id`](super::Member::disk_id) when it became an owner. If the node has lost
+    /// its disk since, it has lost its Paxos promises and has no vote.
     pub disk_id: u64,
     /// Its failure domain. `None` counts as its own rack.
     pub rack: Option<String>,
@@ -174,7 +174,8 @@ impl Plan {
         Plan { epoch: 1, routed_since: 1, layout, change: None }
     }
 
-    /// The number of forced recoveries without a majority of owners ([`force_recovery`](super::Topology::force_recovery)).
+    /// The plan's *era*: the number of forced recoveries without a majority of owners
+    /// ([`force_recovery`](super::Topology::force_recovery)).
     pub fn era(&self) -> u64 {
         self.epoch >> ERA_SHIFT
     }

@@ -19,15 +19,16 @@ impl TransactionId {
     }
 }
 
-/// One key of a transaction.
+/// The part of a transaction that concerns one key: what it has read and what it writes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
     pub(crate) key: KeyBuf,
     /// The [digest](Record::digest) of the record that the transaction has read.
     pub read_digest: u64,
-    /// The rows that it writes; absent if it has only read the key.
+    /// The rows that the transaction writes; absent if it has only read the key.
     pub rows: Record,
-    /// Whether participants lock the key and compare it with `read_digest`. They do not if fallbacks form the key's quorum.
+    /// Whether participants lock the key and compare it with `read_digest`. They skip both if the key's
+    /// quorum needs fallbacks.
     pub(crate) is_validated: bool,
 }
 
@@ -43,7 +44,7 @@ impl Part {
         self.key.key()
     }
 
-    /// Whether it changes the key.
+    /// Whether the transaction writes the key.
     pub(crate) fn writes(&self) -> bool {
         !self.rows.is_absent()
     }
@@ -71,7 +72,8 @@ pub struct Members {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Intent {
     pub id: TransactionId,
-    /// When the transaction first tried to commit. The older of two conflicting transactions waits, and the younger aborts.
+    /// When the transaction first tried to commit. The older of two conflicting transactions waits, and the
+    /// younger aborts.
     pub(crate) started_at: Hlc,
     /// The total size of the keys and rows that the transaction writes, across all nodes. Participants extend
     /// their timeouts in proportion.

@@ -1,14 +1,17 @@
-//! Agreement on whether a transaction commits: Paxos Commit (Gray and Lamport, 2006), with one Paxos instance per transaction.
+//! Agreement on whether a transaction commits: Paxos Commit (Gray and Lamport, 2006), with one Paxos instance
+//! per transaction.
 //!
-//! The coordinator owns ballot zero. It proposes *commit* there once a majority of each key's replicas has prepared, and needs no
-//! promises for that. Any other node of the transaction may run a higher ballot: it adopts the highest vote that a majority of the
-//! acceptors reports, and proposes *abort* if there is none.
+//! The coordinator owns ballot zero. It proposes *commit* at that ballot, without phase 1, once a majority of
+//! each key's replicas has prepared. Any other node of the transaction may run a higher ballot: it adopts the
+//! highest vote that a majority of the acceptors reports, and proposes *abort* if there is none.
 //!
 //! Deviations from the paper:
 //!
-//! - There is one instance per transaction, not one per participant, as with CockroachDB's transaction records.
-//! - Records are deleted once every node of the transaction knows the decision. So that a delayed request cannot revive a deleted
-//!   record, an acceptor votes at ballot zero only while it holds the intent, and at other ballots only for the one it promised last.
+//! - There is one instance per transaction, not one per participant, as with CockroachDB's transaction
+//!   records.
+//! - Records are deleted once every node of the transaction knows the decision. So that a delayed request
+//!   cannot revive a deleted record, an acceptor votes at ballot zero only while it holds the intent, and
+//!   otherwise only at the ballot that it promised last.
 //! - An acceptor that may have lost its record [abstains](PaxosReply::Abstained).
 //!
 //! Links deliver a request at most once. `cluster/tests/commit` model-checks these types.
@@ -20,7 +23,7 @@ pub enum Decision {
     Abort,
 }
 
-/// A Paxos ballot, ordered by round and then by the proposer's node id.
+/// A Paxos ballot, ordered by round and then by the proposer's node ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ballot {
     pub round: u32,
@@ -48,7 +51,8 @@ pub struct Vote {
 /// A request to a node of a transaction. The node replies only when the resulting state is on its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PaxosRequest {
-    /// Accept *commit* at ballot zero. If `is_decisive`, the receiver's vote completes a majority, and it commits at once.
+    /// Accept *commit* at ballot zero. If `is_decisive`, the receiver's vote completes a majority, and it
+    /// commits at once.
     Commit { is_decisive: bool },
     /// Paxos phase 1: reject lower ballots from now on, and report the last vote.
     Promise(Ballot),
@@ -83,7 +87,8 @@ pub struct TransactionRecord {
 }
 
 impl PaxosRequest {
-    /// Whether a node that has no record of the transaction creates one for this request. It rejects the others.
+    /// Whether a node that has no record of the transaction creates one for this request. Such a node rejects
+    /// all other requests.
     #[must_use]
     pub const fn creates_record(self) -> bool {
         matches!(self, PaxosRequest::Promise(_) | PaxosRequest::Decide(_))
@@ -91,7 +96,8 @@ impl PaxosRequest {
 }
 
 impl TransactionRecord {
-    /// Handles `request`. `is_prepared`: the node holds the transaction's intent. `is_intact`: it cannot have lost an earlier vote.
+    /// Handles `request`. `is_prepared` states that the node holds the transaction's intent, and
+    /// `is_store_intact` that it cannot have lost an earlier vote.
     pub fn handle(&mut self, request: PaxosRequest, is_prepared: bool, is_intact: bool) -> PaxosReply {
         if let Some(decision) = self.decision {
             return PaxosReply::Decided(decision);
@@ -122,7 +128,8 @@ impl TransactionRecord {
 pub enum NextStep {
     /// Wait for more replies.
     Pending,
-    /// Phase 1 has succeeded: send [`PaxosRequest::Accept`] to the acceptors whose bits are set in `acceptors`.
+    /// Phase 1 has succeeded: send [`PaxosRequest::Accept`] to the acceptors whose bits are set in
+    /// `acceptors`.
     Propose {
         vote: Vote,
         acceptors: u8,
@@ -132,7 +139,8 @@ pub enum NextStep {
     Failed,
 }
 
-/// One ballot of Paxos. Acceptors are known by their index, 0 to 7; sets of them are bit masks.
+/// The proposer's state for one Paxos ballot. Acceptors are identified by their index, 0 to 7, and sets of
+/// them are bitmasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Proposer {
     ballot: Ballot,
@@ -147,7 +155,8 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Ballot `ballot` among `acceptors` acceptors. The caller sends [`PaxosRequest::Promise`], or at ballot zero [`PaxosRequest::Commit`].
+    /// Starts `ballot` with the given number of `acceptors`. The caller sends [`PaxosRequest::Promise`], or
+    /// at ballot zero [`PaxosRequest::Commit`].
     ///
     /// # Panics
     /// If there are not 1 to 8 acceptors.
@@ -166,7 +175,8 @@ impl Proposer {
         }
     }
 
-    /// Counts the reply of acceptor `index` to the request of the current phase. `None`: no reply will come.
+    /// Counts the reply of acceptor `index` to the request of the current phase. `None` means that no reply
+    /// will arrive.
     pub fn on_reply(&mut self, index: usize, reply: Option<PaxosReply>) {
         let acceptor = 1 << index;
         debug_assert!(self.acceptors & acceptor != 0, "acceptor {index} is unknown");

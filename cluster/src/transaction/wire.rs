@@ -3,7 +3,7 @@
 //! ```text
 //! intent  = id: hlc u64, node u64 | started_at u64 | total_bytes u32 | is_strict u8 | option of members | { part }
 //! members = slot u16 | epoch u64 | acceptors: count u16, { node u64 } | nodes: count u16, { node u64 }
-//! part    = database u8 | is_validated u8 | key: length varint, bytes | seen u64 | rows: length varint, record
+//! part    = database u8 | is_validated u8 | key: length varint, bytes | read_digest u64 | rows: length varint, record
 //! record  = promised: ballot | option of vote | option of decision u8
 //! vote    = ballot | decision u8
 //! ballot  = round u32 | node u64
@@ -20,7 +20,8 @@ use crate::ring::PREFERENCE_LIST_LEN_MAX;
 use crate::wire::{Malformed, Reader, put_count, put_option, put_varint};
 
 impl Intent {
-    /// The bytes that travel in a [`Message::Prepare`](crate::message::Message::Prepare), and are persisted.
+    /// Encodes the intent for a [`Message::Prepare`](crate::message::Message::Prepare) and for the
+    /// transaction log.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.encode_with(self.parts.iter())
@@ -47,7 +48,7 @@ impl Intent {
     /// The inverse of [`Intent::encode`].
     ///
     /// # Errors
-    /// `bytes` are not an intent.
+    /// [`Malformed`] if `bytes` are not an encoded intent.
     pub fn decode(bytes: &[u8]) -> Result<Intent, Malformed> {
         let mut reader = Reader::new(bytes);
         let id = TransactionId(Version { hlc: Hlc(reader.u64()?), node: reader.u64()? });

@@ -15,7 +15,8 @@ use crate::topology::Databases;
 pub struct WriteSet {
     keys: HashTable<Entry>,
     written_bytes: usize,
-    /// The sum of [`gyre_storage::repeated_name_bytes`] over all writes, since they are committed together.
+    /// The sum of [`gyre_storage::repeated_name_bytes`] over all writes. The limit applies to the sum,
+    /// because they are committed together.
     repeated_name_bytes: usize,
 }
 
@@ -26,6 +27,7 @@ struct Entry {
     original: Record,
     /// The record with the transaction's own rows applied.
     current: Record,
+    /// The rows that the transaction has written.
     rows: Record,
 }
 
@@ -85,8 +87,9 @@ impl WriteSet {
         let entry = entry.ok_or(RmwError::BadContext)?;
         let actor = match rmw {
             Rmw::Collection { .. } => env.writer_id,
-            // Use a different cell than INCR, which builds on the local record. An in-doubt transaction may
-            // be stored only on other replicas, and the writer ID then changes.
+            // Use a different cell than an INCR outside a transaction, which builds on the local record. The
+            // rows of an in-doubt transaction may be stored only on other replicas. The writer ID then
+            // changes, so that the next increment does not overwrite them.
             Rmw::Add { .. } => env.writer_id.wrapping_add(1),
             _ => env.actor,
         };
@@ -133,8 +136,8 @@ impl WriteSet {
         self.keys.into_iter().map(part).collect()
     }
 
-    /// Overlays the transaction's writes on a scan `page` of database `db` that covers this `range` of
-    /// position prefixes.
+    /// Overlays the transaction's writes on a scan `page` of database `db` that covers `range`, a range of
+    /// ring position prefixes.
     pub fn overlay_page(&self, db: u8, range: Range<u64>, page: &mut KeysPage, now: UnixMillis) {
         let position = |name: &[u8]| u64::from(KeyRef::new(db, name).prefix());
         for (key, _, current) in self.written().filter(|(key, ..)| key.key().db == db) {

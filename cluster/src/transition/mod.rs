@@ -1,11 +1,11 @@
 //! Ring transitions (rebalancing): nodes join, leave or change their share without losing or hiding any
 //! acknowledged write.
 //!
-//! A transition has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)), each decided by a majority of the owners
-//! ([`crate::paxos`]):
+//! A transition has two phases ([`TransitionPhase`](crate::topology::TransitionPhase)), each decided by a
+//! majority of the owners ([`crate::paxos`]):
 //!
-//! 1. **Streaming** (`fill` in status output): the new owners stream their future data, using ordinary anti-entropy. Requests still go to
-//!    the old owners only.
+//! 1. **Streaming** (`fill` in status output): the new owners stream their future data, using ordinary
+//!    anti-entropy. Requests still go to the old owners only.
 //! 2. **Bridge**: each request needs a joint quorum of the old and the new owners. Meanwhile each old owner
 //!    sets a *fence*, after which it rejects requests routed by an earlier plan, so a coordinator that still
 //!    uses one cannot reach a majority. The new owners then run anti-entropy again with enough fenced old
@@ -15,9 +15,9 @@
 //! model-checked exhaustively in `cluster/tests/transition`. This module determines which step to propose,
 //! and when.
 //!
-//! Every member drives this state machine once a second. It gossips its own [`TransitionProgress`], and proposes the
-//! next step once all involved nodes have finished the current one. The owner with the lowest ID proposes
-//! immediately, and the others after increasing delays.
+//! Every member drives this state machine once a second. It gossips its own [`TransitionProgress`], and
+//! proposes the next step once all involved nodes have finished the current one. The owner with the lowest ID
+//! proposes immediately, and the others after increasing delays.
 
 mod next;
 mod streaming;
@@ -46,9 +46,10 @@ pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(3 * 3_600);
 const STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// Additional delay before each successive owner proposes.
 const PROPOSAL_STAGGER: Duration = Duration::from_secs(2);
-/// How many owners keep proposing while no majority seems to be up. If all did, the messages would grow with the square of their number.
+/// How many owners keep proposing while no majority seems to be up. If all of them did, the number of
+/// messages would be quadratic in the number of owners.
 const MINORITY_PROPOSERS_MAX: usize = 3;
-/// How long to wait before forcing a fence although a peer still uses an earlier plan. Such a peer is frozen
+/// How long to wait before forcing a fence while a peer still uses an earlier plan. Such a peer is frozen
 /// or partitioned.
 const FENCE_FORCED_AFTER: Duration = Duration::from_secs(30);
 /// A joining node that has been down for this long is left out of the desired layout.
@@ -66,9 +67,9 @@ pub struct TransitionProgress {
     pub units_done: u32,
     /// Total units of work. For a departing node this includes the hints that it has yet to hand off.
     pub units_total: u32,
-    /// Seconds since the node learned of the plan. `bytes` is the anti-entropy traffic that it has received
-    /// since then.
+    /// Seconds since the node learned of the plan.
     pub seconds: u32,
+    /// Bytes of anti-entropy traffic that the node has received since then.
     pub bytes: u64,
 }
 
@@ -135,8 +136,8 @@ pub struct TransitionContext<'a> {
 /// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionEffect {
-    /// Make every coordinator reject requests from epochs before `epoch`, then call [`Transition::fenced`].
-    /// Unless forced, do so only once no peer can still send such requests.
+    /// Make every coordinator reject requests from epochs before `epoch`, then call
+    /// [`Transition::on_fenced`]. Unless forced, do so only once no peer can still send such requests.
     Fence {
         /// The lowest epoch that remains accepted.
         epoch: u64,
@@ -152,7 +153,8 @@ pub enum TransitionEffect {
 /// One node's ring transition state machine. See the [module](self).
 #[derive(Debug)]
 pub struct Transition {
-    /// The current epoch. `learned_at` and `learned_at_hlc` are when this node learned of it, on both clocks.
+    /// The current epoch. `learned_at` and `learned_at_hlc` are when this node learned of it, by the
+    /// monotonic clock and by the HLC.
     epoch: u64,
     learned_at: MonoMicros,
     learned_at_hlc: Hlc,

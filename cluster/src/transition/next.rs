@@ -9,7 +9,7 @@ use crate::topology::{Directive, Layout, OwnerShare, Plan, RingChange, Transitio
 
 /// An outage requires at least this many owners to be down at once.
 const OUTAGE_MIN: usize = 3;
-/// An outage also requires more than `1 / OUTAGE_PART` of the owners to be down.
+/// An outage also requires more than `1 / OUTAGE_DIVISOR` of the owners to be down.
 const OUTAGE_DIVISOR: usize = 20;
 
 /// The reason that a ring transition is waiting or cannot start.
@@ -31,13 +31,13 @@ pub enum Obstacle {
     #[error("too many changes at once: change one node at a time, or the replication factor by one")]
     TooManyChanges,
     /// These joining nodes are down.
-    #[error("cannot add {}: unreachable", names(.0))]
+    #[error("cannot add {}: unreachable", format_nodes(.0))]
     JoinerDown(Vec<NodeId>),
     /// These owners must hand off data but are down.
-    #[error("{} must hand off data but is unreachable: start it, or remove it as dead", names(.0))]
+    #[error("{} must hand off data but is unreachable: start it, or remove it as dead", format_nodes(.0))]
     SourceDown(Vec<NodeId>),
     /// These nodes have not yet reported that they are done.
-    #[error("waiting for {}", names(.0))]
+    #[error("waiting for {}", format_nodes(.0))]
     Waiting(Vec<NodeId>),
 }
 

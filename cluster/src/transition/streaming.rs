@@ -16,8 +16,8 @@ use crate::topology::{Directive, Directives, RingChange, TransitionPhase};
 
 /// Computes this node's streaming progress, and the slots that are still incomplete.
 ///
-/// In the streaming phase, an anti-entropy session counts if it started after this node learned of the transition
-/// (`learned_at`). In the bridge phase, it must have started after both nodes set their fences.
+/// In the streaming phase, an anti-entropy session counts if it started after this node learned of the
+/// transition (`learned_at`). In the bridge phase, it must have started after both nodes set their fences.
 pub(super) fn streaming_progress(
     context: &TransitionContext<'_>,
     learned_at: Hlc,
@@ -85,7 +85,7 @@ fn fence_of(context: &TransitionContext<'_>, node: NodeId, own_fence: Option<Hlc
     reported.fence.filter(|_| reported.epoch == context.topology.plan.epoch)
 }
 
-/// Whether the node at replica index `own_index` must run anti-entropy for a slot with the owners `masks`.
+/// Whether the node at `replica_index` must run anti-entropy for a slot with the owners `masks`.
 fn must_stream(own_index: usize, masks: OwnerMasks) -> bool {
     let OwnerMasks { old, new } = masks;
     let majority = |owners: u8| Consistency::Quorum.needed(owners.count_ones() as usize);

@@ -1,4 +1,5 @@
-//! Model checking of the atomic commit protocol (`docs/decisions/atomic-commit.md`), by exhaustive search with `stateright`.
+//! Model checking of the atomic commit protocol (`docs/decisions/atomic-commit.md`), by exhaustive search
+//! with `stateright`.
 #![allow(clippy::indexing_slicing, reason = "a wrong index fails the test")]
 
 mod model;
@@ -11,7 +12,8 @@ fn three_nodes(recoveries_max: u8) -> Transaction {
     Transaction { nodes: 3, keys: vec![0b111], acceptors: vec![0, 1, 2], recoveries_max, bug: None }
 }
 
-/// Two keys with different replicas. The coordinator is not an acceptor, so ballot zero needs two remote votes.
+/// Two keys with different replicas. The coordinator is not an acceptor, so ballot zero needs two remote
+/// votes.
 fn four_nodes(recoveries_max: u8) -> Transaction {
     Transaction { nodes: 4, keys: vec![0b0111, 0b1110], acceptors: vec![1, 2, 3], recoveries_max, bug: None }
 }

@@ -1,8 +1,9 @@
 //! One transaction as a state machine for `stateright`. Acceptors and proposers are the production types.
 //!
-//! The network is a set of requests, each delivered at most once, at any later time or never: that covers loss, reordering, pauses and
-//! partitions. A reply reaches its proposer at once or never. A delayed reply adds no behavior, because the proposer's next step is
-//! a separate action. Any node may crash at any time and any number of times.
+//! The network is a set of requests, each delivered at most once, at any later time or never: that covers
+//! loss, reordering, pauses and partitions. A reply reaches its proposer at once or never. A delayed reply
+//! adds no behavior, because the proposer's next step is a separate action. Any node may crash at any time
+//! and any number of times.
 
 use std::collections::BTreeSet;
 
@@ -16,21 +17,22 @@ const COORDINATOR: usize = 0;
 /// A planted bug: a deviation from the protocol that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// Gyre 1.0: intents are kept in memory only.
+    /// As in Gyre 1.0, intents are kept in memory only.
     IntentInMemory,
-    /// Gyre 1.0: a participant drops its intent after a timeout.
+    /// As in Gyre 1.0, a participant drops its intent after a timeout.
     IntentTimesOut,
     /// The coordinator has no entry until it proposes, and so misses an abort.
     CoordinatorRegistersLate,
-    /// A node without a record acknowledges a decision without keeping it.
+    /// A node without a record acknowledges a decision without persisting it.
     DecisionNotPersisted,
-    /// The coordinator does not remember a decision that its node has acknowledged, and asks acceptors that prepare late.
+    /// The coordinator does not remember a decision that its node has acknowledged, and requests votes from
+    /// acceptors that prepare late.
     DecisionMissed,
     /// Records are deleted when a majority of the nodes knows the decision.
     RecordsDeletedEarly,
 }
 
-/// The shape of the transaction. Sets of nodes are bit masks.
+/// The parameters of the modeled transaction. Sets of nodes are bitmasks.
 #[derive(Clone, Debug)]
 pub(crate) struct Transaction {
     pub(crate) nodes: usize,
@@ -147,7 +149,8 @@ impl Transaction {
                 state.prepared |= if is_reply_lost || state.phase == Phase::Ended { 0 } else { bit(to) };
             }
             Body::Prepare => {}
-            // Deletions reach the disk later, so a crash may undo them.
+            // Deletions reach the disk later, so a crash may undo them. Here `is_reply_lost` selects that
+            // case.
             Body::Cancel | Body::Forget => {
                 let remaining =
                     node.memory.filter(|entry| body == Body::Cancel && entry.record != Default::default());
@@ -316,7 +319,8 @@ impl Transaction {
             || state.outcome != Some(Decision::Abort) && self.keys.iter().all(has_majority)
     }
 
-    /// Any node with an intent reaches a decision with any majority of the acceptors, and that decision preserves atomicity.
+    /// Any node with an intent reaches a decision with any majority of the acceptors, and that decision
+    /// preserves atomicity.
     fn is_recoverable(&self, state: &State) -> bool {
         let count = self.acceptors.len();
         let majorities = (0..1_u8 << count).filter(|set| set.count_ones() as usize == count / 2 + 1);

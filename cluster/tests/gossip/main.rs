@@ -12,7 +12,7 @@ use world::{Verdict, World};
 
 const SEEDS: u64 = 5;
 
-/// Runs `check` on clusters of 10 and 50 nodes which have run for `warm_ms`, under several seeds.
+/// Runs `check` on clusters of 10 and 50 nodes which have run for `warmup_ms`, under several seeds.
 fn for_each_cluster(warm_ms: u64, check: impl Fn(&mut World) + std::panic::RefUnwindSafe) {
     let chosen = std::env::var("GYRE_SEED").ok().and_then(|text| text.parse::<u64>().ok());
     let seeds = chosen.map_or(0..SEEDS, |seed| seed..seed + 1);

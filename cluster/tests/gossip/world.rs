@@ -185,8 +185,8 @@ impl World {
         self.nodes[node].paused_until_us = self.now_us + ms * 1_000;
     }
 
-    /// Partitions the nodes for which `is_separated` is true from the rest. If it is false for all, the partition
-    /// heals.
+    /// Partitions the nodes for which `is_separated` is true from the rest. If it is false for all, the
+    /// partition heals.
     pub(crate) fn partition(&mut self, is_separated: impl Fn(usize) -> bool) {
         self.nodes.iter_mut().enumerate().for_each(|(at, node)| node.side = u8::from(is_separated(at)));
     }

@@ -96,7 +96,7 @@ impl Model {
 
     /// Nodes that do not own the key after the transition delete it.
     fn delete_key(&self, state: &State, next: &mut Vec<(Event, State)>) {
-        // No request relies on new owners before Close, so after a cancellation they can delete the key
+        // No request relies on new owners before `Closed`, so after a cancellation they can delete the key
         // without rejecting later requests.
         let (losing, rejects_requests) = match state.step {
             Step::Streaming | Step::Bridge => return,
@@ -127,7 +127,8 @@ impl Model {
         !(state.fenced.has(node) && view < Step::Bridge || deleted && view < Step::Closed)
     }
 
-    /// The quorum for a request made under the step `view`. `old_suffice` enables a weakening.
+    /// The quorum for a request made under the step `view`. If `old_owners_suffice` (a planted bug), the
+    /// bridge phase needs only a quorum of the old owners.
     fn level(&self, view: Step, old_suffice: bool) -> Quorum {
         match view {
             Step::Bridge if !old_suffice => self.old_quorum.and(self.new_quorum),
@@ -149,8 +150,8 @@ impl Model {
             Write::Running { view, acked } => (view, acked),
         };
         let to = match view {
-            // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row to them at any
-            // time.
+            // In the streaming phase, writes are not sent to the new owners, but streaming may copy the row
+            // to them at any time.
             Step::Streaming | Step::Bridge => self.old | self.new,
             Step::Closed => self.new,
             Step::Canceled => self.old,

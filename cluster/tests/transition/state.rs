@@ -101,7 +101,7 @@ pub(crate) struct State {
     /// The nodes that hold the written row.
     pub(crate) holding: Nodes,
     pub(crate) fenced: Nodes,
-    /// Old owners that have deleted the key after losing it.
+    /// Old owners that have deleted the key after losing ownership of it.
     pub(crate) deleted: Nodes,
     /// For each node, the owners with which it has completed anti-entropy since they were fenced.
     pub(crate) synced_with: [Nodes; NODES_MAX],

@@ -265,7 +265,7 @@ mod tests {
             lrange l 0 -1             = [b c d e]
             ltrim l 1 -2              = OK
             rpop l 9                  = [d c]
-            rpop l 9                  = no array
+            rpop l 9                  = nil array
             hset l a b                = 1
             llen l                    = WRONGTYPE Operation against a key holding the wrong kind of value";
         Keyspace::default().check(lines);

@@ -1,4 +1,5 @@
-//! Range queries on a sorted set: by rank, by score, and lexicographic among members with equal scores.
+//! Range queries on a sorted set: by rank, by score, and by name (lexicographically) among members with equal
+//! scores.
 
 use std::ops::Range;
 

@@ -25,7 +25,7 @@ fn replies_match_redis() {
         zrank key b WITHSCORE                = [2 3]
         zrevrank key b withscore             = [1 3]
         zrank key x                          = nil
-        zrank key x WITHSCORE                = no array
+        zrank key x WITHSCORE                = nil array
         zrank key b WITHSCORES               = ERR syntax error
         zrevrank key b WITHSCORE x           = ERR wrong number of arguments for 'zrevrank' command
         zrandmember key 9 WITHSCORE          = ERR syntax error

@@ -32,7 +32,7 @@ fn group_to_rdb(key: &KeyWriteSet, group: &Group) -> rdb::ConsumerGroup {
         consumers.iter().map(|consumer| consumer.name.clone()).zip(0..).collect();
     let pending = group.all_pending(key, Id::ZERO).map(|pending| {
         let consumer = *indexes.entry(pending.consumer).or_insert_with_key(|name| {
-            // The other side of a partition has deleted the consumer.
+            // The consumer was deleted on the other side of a partition, so recreate it.
             consumers.push(Consumer { name: name.clone(), seen_ms: pending.delivered_ms, active_ms: None });
             consumers.len() - 1
         });

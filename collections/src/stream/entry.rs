@@ -1,6 +1,6 @@
 //! Stream entries, stored as elements. An element's value holds the entry's fields and values, each prefixed
-//! with its length (varint). Its name is the rank of the primary that added it, or empty for rank 0;
-//! [`super::state::Group::cursors`] depends on that rank.
+//! with its length (varint). Its name is the rank (position in the preference list) of the primary that added
+//! it, or empty for rank 0. [`super::state::Group::cursors`] depends on that rank.
 
 use gyre_storage::{Element, ElementId, ElementKind, varint};
 

@@ -1,10 +1,10 @@
 //! Gaps: the ID ranges in which a stream entry may appear late.
 //!
 //! An `XADD` with an unknown outcome may be stored on only one replica, and reach the others after later
-//! entries. If those were added under the same primary rank, that rank's head no longer reveals the entry,
-//! and consumer groups would skip it forever. A primary changes its actor after such a command and at each
-//! start. The first `XADD` of each actor therefore records the range that it skips, and consumer groups
-//! search those ranges.
+//! entries. Consumer groups track their progress per primary rank (the writer's position in the preference
+//! list). If the later entries were added under the same rank, the groups would therefore skip the late entry
+//! forever. A primary takes a new actor ID after such a command and on each restart. The first `XADD` of each
+//! actor records the range of IDs that it skips, and consumer groups search those ranges.
 
 use gyre_storage::{Element, ElementKind, varint};
 

@@ -65,8 +65,8 @@ pub(super) fn create(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<Collection
         Head::update(key, key.primary_rank(), |_| {});
     }
     let mut group = Group::new(name);
-    // Remove leftovers: the other side of a partition may have delivered entries while the group was
-    // destroyed here.
+    // Remove leftovers of an earlier group with this name. The other side of a partition may have added
+    // pending entries to it while it was destroyed on this side.
     group.remove(key);
     group.set_start(key, start);
     group.entries_read = options.entries_read;

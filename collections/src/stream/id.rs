@@ -31,7 +31,7 @@ impl Id {
         self.0.checked_add(1).map(Id)
     }
 
-    /// Generates an ID greater than `last` on a primary of rank `rank`.
+    /// Generates an ID greater than `last` on a primary of rank `rank` (its position in the preference list).
     ///
     /// Each primary rank owns four billion sequence numbers per millisecond, so two primaries on different
     /// sides of a partition never generate the same ID. If `last` is beyond the rank's sequence numbers, the

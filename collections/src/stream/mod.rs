@@ -3,6 +3,9 @@
 //! An entry is an element whose element ID is the entry's ID. The stream's metadata is in [`state`]. Commands
 //! that may have to name their key in an error, and all consumer group commands, receive the key's name as
 //! their first argument.
+//!
+//! During a partition, two nodes may act as a stream's primary. Their writes are distinguished by *primary
+//! rank*: the writing node's position in the key's preference list ([`KeyWriteSet::primary_rank`]).
 
 mod dump;
 mod entry;
@@ -264,7 +267,8 @@ pub fn length(elements: &Elements) -> usize {
     elements.len(ElementKind::StreamEntry)
 }
 
-/// Encodes a stream element for `gyre.replace`: its element ID followed by its name, and its value.
+/// Encodes a stream element as a name and a value for `gyre.replace`. The name is prefixed with the element
+/// ID.
 pub fn pack_element(element: &Element) -> (Vec<u8>, Vec<u8>) {
     let mut name = Vec::new();
     element.id.put(&mut name);

@@ -25,7 +25,7 @@ pub(super) fn xack(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionRe
     Ok(CollectionReply::count(ids.into_iter().filter(|id| group.acknowledge(key, *id)).count()))
 }
 
-/// Looks up `group`. `name` is the key's name, for the error message.
+/// Looks up `group`. `key_name` is used only in the error message.
 fn find(key: &KeyWriteSet, name: &[u8], group: &[u8]) -> Result<Group, CollectionError> {
     check_stream(key)?;
     Group::find(key, group).ok_or_else(|| {
@@ -123,7 +123,7 @@ struct Claim {
     count: Option<u64>,
     is_forced: bool,
     is_just_id: bool,
-    /// `LASTID`: the minimum for the group's last delivered ID.
+    /// `LASTID`: the group's last delivered ID is raised to at least this.
     last: Id,
 }
 

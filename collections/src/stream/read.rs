@@ -123,7 +123,7 @@ pub(super) fn xread(key: &mut KeyWriteSet, args: &[&[u8]]) -> Result<CollectionR
     Ok(array_or_nil(entries.map(to_reply).collect()))
 }
 
-/// Checks that `XREADGROUP` can read `key`, named `name`, with this `group` and `start` argument.
+/// Checks that `XREADGROUP` can read `key`, named `key_name`, with this `group` and `start` argument.
 pub fn check_group_read(
     key: &KeyWriteSet,
     name: &[u8],

@@ -1,13 +1,17 @@
 //! A stream's metadata, stored as elements of [`ElementKind::Stream`].
 //!
-//! | element ID, from the highest bit (widths in bits) | contents; element name | value |
-//! |---|---|---|
-//! | 0, rank 4 | the *head* of this primary rank: its progress | last ID, highest deleted ID, entries added |
-//! | 1, rank 4 | the [gaps](super::gaps) of this primary rank | actor, pairs of IDs |
-//! | group 42, 0, 15 | a consumer group; its name | see [`Group`] |
-//! | group 42, 1 in 2 bits, hash 80, 15 | a consumer; its name | seen time, active time |
-//! | group 42, 2 in 2 bits, time 44, sequence 36, rank 4 | a pending entry | delivery time, delivery count, consumer |
-//! | group 42, 3 in 2 bits, hash 80, rank 4 | a pending entry whose ID does not fit; the ID | as above |
+//! An element ID has four fields, from the highest bit: a group number (42 bits), a section (2 bits), an item
+//! (80 bits) and a primary rank (4 bits), which is the writer's position in the key's preference list.
+//! Elements that all primaries share have the rank [`SHARED_RANK`].
+//!
+//! | element | group | section | item | rank | name | value |
+//! |---|---|---|---|---|---|---|
+//! | a rank's [`Head`] | 0 | 0 | 0 | own | | last ID, highest deleted ID, entries added |
+//! | a rank's [gaps](super::gaps) | 0 | 0 | 1 | own | | actor, pairs of IDs |
+//! | consumer group | number | 0 | 0 | shared | group name | see [`Group`] |
+//! | consumer | number | 1 | hash of the name | shared | consumer name | seen time, active time |
+//! | pending entry | number | 2 | time (44 bits), sequence (36) | own | | delivery time and count, consumer |
+//! | pending entry whose ID does not fit | number | 3 | hash of the ID | own | entry ID | as above |
 //!
 //! A group's number is the hash of its name, so both sides of a partition derive the same one. A pending
 //! entry has the rank of the primary that first delivered it; [`ElementId::rank`] explains why. Only
@@ -66,7 +70,7 @@ impl Reader<'_> {
     }
 }
 
-/// The progress of the primaries of one rank, or the aggregate over all ranks.
+/// The stream's last ID and counts, as written by the primaries of one rank, or aggregated over all ranks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     /// The ID of the last entry added.
@@ -123,10 +127,10 @@ pub(super) struct Group {
     pub(super) start: Id,
     /// The last ID delivered.
     pub(super) last: Id,
-    /// The number of entries added up to `last` (`entries-read`), if known.
+    /// The number of entries added up to `last_delivered_id` (`entries-read`), if known.
     pub(super) entries_read: Option<u64>,
     /// Each rank's last ID when the group last scanned it. If a head has advanced since, entries before
-    /// `last` may still be new, because the other side of a partition added them.
+    /// `last_delivered_id` may still be new, because the other side of a partition added them.
     seen: Vec<(u8, Id)>,
     /// The entries in [gaps](super::gaps) that have been delivered.
     pub(super) late: Vec<Id>,
@@ -240,8 +244,8 @@ impl Group {
         Head::all(key).map(cursor).collect()
     }
 
-    /// Records that the entries that were new by `cursors` have been delivered up to `end`. `has_elements` says
-    /// whether others may follow.
+    /// Records that the entries after `cursors` have been delivered up to `end`. `has_more` is whether
+    /// further entries may follow.
     pub(super) fn advance(&mut self, key: &KeyWriteSet, cursors: &[(u8, Id)], end: Id, has_more: bool) {
         if has_more && end < self.last {
             // More entries arrived late than this read requested.

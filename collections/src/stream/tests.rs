@@ -22,7 +22,7 @@ fn replies_match_redis() {
         xadd s 5 c 3 d 4                    = 5-0
         xrange s - +                        = [[1-1 [a 1]] [1-2 [b 2]] [5-0 [c 3 d 4]]]
         xrange s (1-1 + count 1             = [[1-2 [b 2]]]
-        xrange s - + count 0                = no array
+        xrange s - + count 0                = nil array
         xrevrange s + 1-2                   = [[5-0 [c 3 d 4]] [1-2 [b 2]]]
         xrevrange s (5-0 - count 1          = [[1-2 [b 2]]]
         xread s 1-2 0                       = [[5-0 [c 3 d 4]]]
@@ -42,7 +42,7 @@ fn replies_match_redis() {
         xclaim s s g c1 0 9 lastid 6        = []
         xreadgroup s s g c2 9 ack >         = nil
         xdel s 6 5 7                        = 2
-        xreadgroup s s g c1 9 ack 0         = [[5-0 no array]]
+        xreadgroup s s g c1 9 ack 0         = [[5-0 nil array]]
         xautoclaim s s g c3 0 -             = [0-0 [] [5-0]]
         xinfo|groups s s                    = [{consumers: 3, entries-read: 3, lag: 0, last-delivered-id: 6-0, name: g, pending: 0}]
         xtrim s limit 0                     = ERR syntax error, XTRIM must be called with a trimming strategy

@@ -7,7 +7,8 @@ use super::state::Head;
 use crate::args::integer;
 use crate::{CollectionError, KeyWriteSet};
 
-/// With `~`, entries are removed in multiples of this: the default size of a stream node in Redis.
+/// With `~`, entries are removed in multiples of this: the default size of a stream node (a block of entries
+/// in the radix tree) in Redis.
 const NODE_ENTRIES: usize = 100;
 /// With `~`, the default `LIMIT` on the entries removed.
 const LIMIT_DEFAULT: usize = 100 * NODE_ENTRIES;

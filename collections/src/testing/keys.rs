@@ -15,7 +15,7 @@ pub(crate) struct Keyspace {
 }
 
 impl Keyspace {
-    /// The view of `key` that a command would get.
+    /// An empty write set on the current contents of `key`.
     pub(crate) fn write_set(&self, key: &[u8]) -> KeyWriteSet {
         self.write_set_with(self.elements(key))
     }

@@ -22,7 +22,7 @@ impl Keyspace {
     }
 }
 
-/// The view of a key that does not exist.
+/// An empty write set for a key that does not exist.
 pub(crate) fn empty_write_set(random_seed: u32) -> KeyWriteSet {
     let mut keys = Keyspace::default();
     keys.clock = random_seed.into();
@@ -53,7 +53,7 @@ pub(crate) fn format_reply(result: Result<CollectionReply, CollectionError>) -> 
     match result {
         Err(error) => error.0.into_owned(),
         Ok(CollectionReply::Nil) => "nil".to_owned(),
-        Ok(CollectionReply::NilArray) => "no array".to_owned(),
+        Ok(CollectionReply::NilArray) => "nil array".to_owned(),
         Ok(CollectionReply::Ok) => "OK".to_owned(),
         Ok(CollectionReply::Integer(number)) => number.to_string(),
         Ok(CollectionReply::Double(number)) => number.to_string(),

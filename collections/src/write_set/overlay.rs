@@ -24,8 +24,8 @@ pub(super) struct Overlay {
     /// The outermost element ID (its upper half) at each end of a list, cached for pushes.
     outer_position: BTreeMap<End, Option<u64>>,
     merged: OnceCell<Elements>,
-    /// The state of each side of a list, cached for computing trim watermarks. No changes may follow once it
-    /// is set.
+    /// The state of a list's left and right sides (below and above [`LIST_MIDDLE`]), cached for computing
+    /// trim watermarks. No changes may follow once it is set.
     sides: [OnceCell<ListSide>; 2],
 }
 
@@ -135,8 +135,8 @@ impl Overlay {
         outer_position
     }
 
-    /// The `base` element of `kind` at `index`, if it has not been removed and all changes are unmerged
-    /// removals.
+    /// The `base` element of `kind` at `index`, unless it has been removed. Always `None` unless
+    /// [`Overlay::has_only_removals`].
     pub(super) fn unchanged_base_element(&self, kind: ElementKind, index: usize) -> Option<&Element> {
         let element = self.base.nth(kind, index).filter(|_| self.has_only_removals())?;
         (!self.changed.contains_key(&element.id)).then_some(element)

@@ -8,7 +8,7 @@ use crate::meter::Work;
 use crate::native::NativeError;
 use crate::number;
 
-/// A number ends after this many bytes, which bounds the time for parsing it.
+/// At most this many bytes are parsed as one number, which bounds the parsing time.
 const NUMBER_BYTES_MAX: usize = 64 << 10;
 /// The error text for a failure of [`Work`] or [`Buffer`]. The script has been stopped by then, and never
 /// sees this text.

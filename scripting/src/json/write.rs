@@ -21,6 +21,7 @@ struct Writer<'a> {
     work: Work,
 }
 
+/// The message, including its spelling, is that of Lua CJSON.
 fn serialize_error(value: &Value, reason: &str) -> NativeError {
     NativeError::new(format!("Cannot serialise {}: {reason}", type_name(value)))
 }

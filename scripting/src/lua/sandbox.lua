@@ -1,7 +1,7 @@
 -- Builds the global environment of scripts. Runs once in each interpreter, before any script.
 --
--- This file only selects the functions that scripts can access. Memory safety, read-only tables and all limits are
--- enforced in C (build/edits.rs) and in Rust. `host` holds the functions written in Rust.
+-- This file only selects the functions that scripts can access. Memory safety, read-only tables and all
+-- limits are enforced in C (build/edits.rs) and in Rust. `host` holds the functions written in Rust.
 
 local host = ...
 
@@ -9,18 +9,18 @@ local error, type, select, next, ipairs, tostring = error, type, select, next, i
 local pcall, xpcall, setmetatable, concat, strings = pcall, xpcall, setmetatable, table.concat, string
 local freeze, overwrite, raise = freeze, overwrite, host.raise
 
-local function missing(_, name)
+local function raise_missing_global(_, name)
   raise("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'")
 end
 
-local strict = freeze({ __index = missing })
+local strict = freeze({ __index = raise_missing_global })
 
 -- The `_G` of scripts and functions, and the restricted globals that a library sees while it is being loaded.
-local globals, library = setmetatable({}, strict), setmetatable({}, strict)
+local globals, load_time_globals = setmetatable({}, strict), setmetatable({}, strict)
 
 -- The environment of libraries: a proxy for one of those two tables. Scripts cannot obtain a reference to it.
-local view = { __index = globals }
-local library_globals = freeze(setmetatable({}, view))
+local library_proxy = { __index = globals }
+local library_globals = freeze(setmetatable({}, library_proxy))
 
 local no_metamethods = freeze({})
 
@@ -35,7 +35,8 @@ end
 
 ---------------------------------------------------------------------------------------------------- basic functions
 
--- Omitted: getfenv, setfenv and newproxy (CVE-2025-46818, CVE-2024-46981), and all functions that access files.
+-- Omitted: getfenv, setfenv and newproxy (CVE-2025-46818, CVE-2024-46981), and all functions that access
+-- files.
 for _, name in ipairs({
   "_VERSION", "assert", "error", "getmetatable", "ipairs", "next", "pairs", "rawequal", "rawget", "rawset", "select",
   "setmetatable", "tonumber", "tostring", "type", "unpack", "xpcall",
@@ -139,6 +140,7 @@ globals.server = globals.redis
 
 ----------------------------------------------------------------------------------------------------------- functions
 
+-- The functions that the library being loaded has registered so far. Nil at all other times.
 local registered
 
 -- The keys of named arguments are case-insensitive, as in Redis.
@@ -204,14 +206,15 @@ local function register(...)
   registered[name] = { callback = callback, description = description, flags = flags or {} }
 end
 
-local registry = { register_function = register, log = host.redis.log }
+-- The `redis` table that a library sees while it is being loaded.
+local load_time_redis = { register_function = register, log = host.redis.log }
 for name, value in next, host.redis do
   if type(value) ~= "function" then
-    registry[name] = strings.sub(name, 1, 5) ~= "REPL_" and value or nil
+    load_time_redis[name] = strings.sub(name, 1, 5) ~= "REPL_" and value or nil
   end
 end
-library.redis = freeze(setmetatable(registry, strict))
-library.server = library.redis
+load_time_globals.redis = freeze(setmetatable(load_time_redis, strict))
+load_time_globals.server = load_time_globals.redis
 
 freeze(globals)
 
@@ -228,7 +231,7 @@ end
 
 -- Clears the state of the previous script, which may have been stopped at any point.
 local function reset(keys, arguments)
-  view.__index, registered = globals, nil
+  library_proxy.__index, registered = globals, nil
   overwrite(globals, "KEYS", keys)
   overwrite(globals, "ARGV", arguments)
 end
@@ -243,9 +246,9 @@ end
 local function load_library(code)
   reset()
   local functions = {}
-  view.__index, registered = library, functions
+  library_proxy.__index, registered = load_time_globals, functions
   local ok, raised = pcall(code)
-  view.__index, registered = globals, nil
+  library_proxy.__index, registered = globals, nil
   return ok, ok and functions or raised
 end
 

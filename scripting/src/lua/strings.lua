@@ -1,7 +1,8 @@
 -- Replaces the functions of the `string` library that use patterns, and `string.rep`.
 --
--- Lua's matcher recurses for each repetition in a pattern, and cannot be interrupted. The Rust matcher gives the same
--- results. Code that calls back into the script stays in Lua, so that the script's errors propagate unchanged.
+-- Lua's matcher recurses for each repetition in a pattern, and cannot be interrupted. The Rust matcher gives
+-- the same results. Code that calls back into the script stays in Lua, so that the script's errors propagate
+-- unchanged.
 
 local host = ...
 
@@ -48,9 +49,9 @@ end
 
 string.gfind = string.gmatch
 
-function string.gsub(subject, pattern, by, count_max)
-  if type(by) ~= "table" and type(by) ~= "function" then
-    return substitute(subject, pattern, by, count_max)
+function string.gsub(subject, pattern, replacement, count_max)
+  if type(replacement) ~= "table" and type(replacement) ~= "function" then
+    return substitute(subject, pattern, replacement, count_max)
   end
   subject, pattern = text_of("gsub", 1, subject), text_of("gsub", 2, pattern)
   count_max = tonumber(count_max) or #subject + 1
@@ -63,10 +64,10 @@ function string.gsub(subject, pattern, by, count_max)
     end
     local whole = sub(subject, begin, stop)
     local value
-    if type(by) == "table" then
-      value = by[(captures_of(subject, begin, stop, ...))]
+    if type(replacement) == "table" then
+      value = replacement[(captures_of(subject, begin, stop, ...))]
     else
-      value = by(captures_of(subject, begin, stop, ...))
+      value = replacement(captures_of(subject, begin, stop, ...))
     end
     if value and type(value) ~= "string" and type(value) ~= "number" then
       raise("invalid replacement value (a " .. type(value) .. ")")

@@ -53,7 +53,7 @@ fn command_errors_are_raised_by_call_and_returned_by_pcall() {
     assert!(location.len() > 40 && location.ends_with(", on @user_script:2."), "{location}");
     assert_eq!(eval_with("return redis.pcall('get')", &wrong_type), Ok(wrong_type.clone()));
     assert_eq!(
-        eval_with("local done, text = pcall(redis.call, 'get') return text", &wrong_type),
+        eval_with("local ok, text = pcall(redis.call, 'get') return text", &wrong_type),
         Ok(Reply::text("WRONGTYPE Operation against a key"))
     );
 }
@@ -93,7 +93,7 @@ fn lua_values_convert_to_replies() {
         ("true", Reply::Integer(1)),
         ("false", Reply::Null),
         ("nil", Reply::Null),
-        ("print_nothing", Reply::Null),
+        ("function() end", Reply::Null),
         ("{1, 2, nil, 4}", Reply::Array(vec![Reply::Integer(1), Reply::Integer(2)])),
         ("{ok = 'OK'}", Reply::Ok),
         ("{ok = 'a\\nb'}", Reply::simple("a b")),
@@ -107,7 +107,6 @@ fn lua_values_convert_to_replies() {
         ("redis.error_reply('MY_ERR text')", Reply::error("MY_ERR text")),
         ("redis.error_reply('text')", Reply::error("ERR text")),
     ] {
-        let value = if value == "print_nothing" { "function() end" } else { value };
         assert_eq!(eval(&format!("return {value}")), Ok(expected), "{value}");
     }
     assert_eq!(

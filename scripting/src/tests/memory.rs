@@ -19,7 +19,7 @@ fn interpreter_with(budget: &Arc<MemoryBudget>) -> Interpreter {
     Interpreter::new("7.4.0", budget).unwrap()
 }
 
-/// Runs `text`. Each command replies with another string of 512 KiB.
+/// Runs `text`. Each command replies with a different string of 512 KiB.
 fn run_within(budget: &Arc<MemoryBudget>, text: &str) -> ScriptOutput {
     let mut count = 0_u64;
     run(interpreter_with(budget), script(text), |_| {
@@ -94,7 +94,7 @@ fn running_scripts_share_the_budget_and_a_small_one_needs_none_of_it() {
     let budget = MemoryBudget::new(16 * MIB);
     let large_script =
         "local t = {} for i = 1, 20 do t[i] = ('x'):rep(2^19) .. i end redis.call('wait') return #t";
-    // This interpreter's garbage alone is more than a script may use without the budget.
+    // This interpreter's garbage alone exceeds the memory that is exempt from the budget.
     let used = run_within(&budget, "return #('x'):rep(2^21)").interpreter.unwrap();
     let first = until_call(interpreter_with(&budget).begin(script(large_script)));
     assert!(budget.used_bytes() > 9 * MIB);
@@ -164,6 +164,7 @@ fn more_values_than_the_stack_holds_are_an_error() {
     }
 }
 
+/// Lua interprets a stack index of -10000 as its registry, so no call may pass or return that many values.
 #[test]
 fn ten_thousand_values_do_not_reach_the_registry() {
     let spread = format!(

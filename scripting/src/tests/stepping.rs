@@ -8,8 +8,8 @@ use crate::{ScriptCall, ScriptCode, ScriptInput, ScriptLogLevel, ScriptSource, S
 /// Scripts that call a command from different contexts, and return its reply.
 const CALL_SITES: &[&str] = &[
     "return redis.call('get')",
-    "local done, reply = pcall(redis.call, 'get') return reply",
-    "local done, reply = pcall(function() return redis.call('get') end) return reply",
+    "local ok, reply = pcall(redis.call, 'get') return reply",
+    "local ok, reply = pcall(function() return redis.call('get') end) return reply",
     "return select(2, xpcall(function() return redis.call('get') end, error))",
     "return coroutine.wrap(function() return redis.call('get') end)()",
     "return coroutine.wrap(function() return coroutine.wrap(function() return redis.call('get') end)() end)()",

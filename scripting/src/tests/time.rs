@@ -1,4 +1,5 @@
-//! Every operation that can run long pauses, and can be stopped. The tests count pauses, and never read a clock.
+//! Every operation that can run long pauses, and can be stopped. The tests count pauses, and never read a
+//! clock.
 
 use gyre_protocol::Reply;
 

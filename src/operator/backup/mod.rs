@@ -2,7 +2,7 @@
 //! (`docs/decisions/backups.md`).
 //!
 //! ```text
-//! DIR/TIME/backup.json      the ring, the time up to which it has all deletes, each node's files and checksum
+//! DIR/TIME/backup.json      the ring, the time up to which all deletes are included, files and checksums
 //! DIR/TIME/NODE/store/      the node's checkpoint; files shared with the previous backup are hard links
 //! DIR/.part/                the backup in progress
 //! ```

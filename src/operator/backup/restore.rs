@@ -24,8 +24,8 @@ const ROW_OVERHEAD_BYTES: usize = 40;
 /// Interval at which the backup's age is rechecked: it may become too old during the restore.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Restores the backup `dir`, or the newest backup in `dir`. With `allow_resurrection`, proceeds even if deleted keys
-/// may be resurrected.
+/// Restores the backup `dir`, or the newest backup in `dir`. With `allow_resurrection`, proceeds even if
+/// deleted keys may be resurrected.
 pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Result<(), BackupError> {
     let started = Instant::now();
     let backup = if dir.join(MANIFEST).exists() { Some(Backup::open(dir)?) } else { Backup::newest(dir)? };
@@ -56,7 +56,7 @@ pub fn restore(target: &NodeClient, dir: &Path, allow_resurrection: bool) -> Res
     // Restore the ACL users last, since they may lock out the user that runs the restore.
     if let Some(users) = users {
         let mut sink = Sink::open(target, false)?;
-        sink.send(0, b"the users", &users)?;
+        sink.send(0, b"ACL users", &users)?;
         summary.add(sink.finish()?);
     }
     summary.check()?;

@@ -4,7 +4,8 @@ use gyre_cluster::tombstone_gc::GcStatus;
 
 use super::MetricFamilies;
 
-/// Adds the metric families. `watermark_age_seconds` is the age of the lowest GC watermark among this node's slots.
+/// Adds the metric families. `watermark_age_seconds` is the age of the lowest GC watermark among this node's
+/// slots.
 pub(super) fn add(out: &mut MetricFamilies, status: &GcStatus, watermark_age_seconds: Option<u64>) {
     let (keys, rows) = (status.keys, status.rows);
     out.counter(

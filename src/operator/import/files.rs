@@ -86,7 +86,8 @@ fn begins_with_dump(input: &mut impl BufRead) -> bool {
     input.fill_buf().is_ok_and(|head| head.starts_with(b"RED") || head.starts_with(b"VAL"))
 }
 
-/// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end within a command.
+/// Validates all of `file`, and returns whether it has commands. As in Redis, only the last file may end
+/// within a command.
 fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportError> {
     let (mut input, failed) = (open(file, bar)?, |error| ImportError::file(file, error));
     if begins_with_dump(&mut input) {
@@ -101,7 +102,7 @@ fn check(file: &Path, is_last: bool, bar: &ProgressBar) -> Result<bool, ImportEr
                 return Err(ImportError::UnsupportedSwapDb { file: file.to_path_buf() });
             }
             Ok(_) => has_commands = true,
-            // The replay reports it.
+            // The replay reports the truncation.
             Err(gyre_rdb::Error::Truncated) if is_last => has_commands = true,
             Err(error) => return Err(failed(error)),
         }
@@ -133,7 +134,8 @@ fn parse_manifest(manifest: &str) -> Option<Vec<&str>> {
     Some(names).filter(|names| !names.is_empty())
 }
 
-/// Writes the keys and functions of a dump file to `target`, with each deadline mapped by `deadline`. Returns the input that follows.
+/// Writes the keys and functions of a dump file to `target`, with each deadline mapped by `deadline`. Returns
+/// the input that follows.
 fn import_dump<R: BufRead>(
     target: &NodeClient,
     (path, input): (&Path, R),

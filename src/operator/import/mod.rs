@@ -31,7 +31,7 @@ use super::status::NodeClient;
 /// The summary repeats at most this many failures. Each one is also printed when it occurs.
 const EXAMPLES_MAX: usize = 10;
 
-/// Printed first, because a process that gets SIGKILL cannot print anything.
+/// Printed before the import starts, because a process that gets SIGKILL cannot print anything.
 const NOTICE: &str = "Importing. If no summary follows, keys are missing: run the same command again.";
 /// The state of the cluster after an import has stopped early.
 const UNFINISHED: &str = "The import is unfinished: keys are missing, but every key that was written is complete and has the right \
@@ -47,7 +47,8 @@ pub struct ImportSummary {
     failed: u64,
     /// The first few failures, with their reasons.
     examples: Vec<String>,
-    /// Database and name of keys that failed. A staging node may hold a partial value for them, which must not be copied.
+    /// Database and name of keys that failed. A staging node may hold a partial value for them, which must
+    /// not be copied.
     incomplete: HashSet<(u64, Vec<u8>)>,
 }
 
@@ -105,7 +106,7 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
         return Err(ImportError::NoSource { name: source.to_string() });
     }
     report_signals().map_err(ImportError::Signals)?;
-    // A wrong address or password should not be found only after a long replay.
+    // Connect first, so that a wrong address or password is reported before a long replay.
     target.connect()?;
     eprintln!("{NOTICE}");
     let summary = if is_server {
@@ -117,7 +118,8 @@ pub fn import(target: &NodeClient, source: &str, keep_existing: bool) -> Result<
     summary.check()
 }
 
-/// Makes SIGINT and SIGTERM print the state of the import before they end the process. Nothing has to be undone.
+/// Makes SIGINT and SIGTERM print the state of the import before they end the process. Nothing has to be
+/// undone.
 fn report_signals() -> std::io::Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {

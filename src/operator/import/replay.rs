@@ -1,10 +1,13 @@
-//! Replays an append-only file on a [staging node](super::staging), then copies the resulting keys to the cluster.
+//! Replays an append-only file on a [staging node](super::staging), then copies the resulting keys to the
+//! cluster.
 //!
-//! A log is not idempotent, and its intermediate states must not be visible to clients. Replaying it elsewhere means that the cluster
-//! receives only final values, one atomic write for each key, so a failed import leaves missing keys but no wrong ones.
+//! A log is not idempotent, and its intermediate states must not be visible to clients. Replaying it
+//! elsewhere means that the cluster receives only final values, one atomic write for each key, so a failed
+//! import leaves missing keys but no wrong ones.
 //!
-//! Like Redis while it loads, the staging node must not expire keys: an `INCR` after a deadline that has since passed would create a new
-//! key without a TTL. So every deadline there is [postponed] by [`POSTPONEMENT_MS`], and the copy subtracts that again.
+//! Like Redis while it loads, the staging node must not expire keys: an `INCR` after a deadline that has
+//! since passed would create a new key without a TTL. So every deadline there is [postponed] by
+//! [`POSTPONEMENT_MS`], and the copy subtracts that again.
 
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -21,7 +24,7 @@ use super::{ImportError, ImportSummary, progress_bar};
 use crate::client::table::{self, Command};
 use crate::operator::status::NodeClient;
 
-/// A thousand years.
+/// The amount added to every deadline on the staging node: a thousand years.
 const POSTPONEMENT_MS: u64 = 1_000 * 365 * 86_400_000;
 /// The latest deadline that a command accepts.
 const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
@@ -30,7 +33,7 @@ const DEADLINE_MS_MAX: u64 = i64::MAX.unsigned_abs();
 const BATCH_COMMANDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The staging node in error messages.
+/// The name of the staging node in error messages.
 const STAGING_NAME: &str = "the staging node";
 
 /// A command's name and arguments.
@@ -55,19 +58,22 @@ impl AofReplay {
         Ok(AofReplay { connection, staging, db: 0, packed: Vec::new(), pending: Vec::new() })
     }
 
-    /// The staging node, for the keys of a snapshot that precedes the commands. Their deadlines must be [postponed].
+    /// The staging node, for the keys of a snapshot that precedes the commands. Their deadlines must be
+    /// [postponed].
     pub(super) fn node(&self) -> &NodeClient {
         &self.staging.target
     }
 
-    /// Runs `commands`. As in Redis, a truncated last command is ignored, and so is a last transaction without `EXEC`.
+    /// Runs `commands`. As in Redis, a truncated last command is ignored, and so is a last transaction
+    /// without `EXEC`.
     pub(super) fn run<R: BufRead>(
         &mut self,
         commands: AofReader<R>,
         file: &Path,
         summary: &mut ImportSummary,
     ) -> Result<(), ImportError> {
-        // The node has no other client, so a transaction's commands run one by one, and each gets its own reply.
+        // The node has no other client, so a transaction's commands run one by one, and each gets its own
+        // reply.
         let mut transaction: Option<Vec<CommandArgs>> = None;
         for command in commands {
             let argv = match command {
@@ -150,7 +156,8 @@ impl AofReplay {
         Ok(())
     }
 
-    /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keep_existing`, existing keys are not replaced.
+    /// Copies all functions and keys to `target`, except the `incomplete` keys. With `keep_existing`,
+    /// existing keys are not replaced.
     pub(super) fn copy_to(
         mut self,
         target: &NodeClient,
@@ -168,7 +175,8 @@ impl AofReplay {
                 if !incomplete.is_empty() && incomplete.contains(&(db, key.name.clone())) {
                     return Ok(());
                 }
-                // A deadline that came from a relative TTL was not postponed, and the latest one could not be.
+                // A deadline that came from a relative TTL was not postponed, and `DEADLINE_MS_MAX` could not
+                // be.
                 let is_postponed = |at: &u64| (POSTPONEMENT_MS..DEADLINE_MS_MAX).contains(at);
                 key.expiry_ms =
                     key.expiry_ms.map(|at| if is_postponed(&at) { at - POSTPONEMENT_MS } else { at });
@@ -212,7 +220,8 @@ fn reads_incomplete_key(db: u64, args: Args<'_>, incomplete: &HashSet<(u64, Vec<
         && written_keys(db, args).into_iter().any(|(db, key)| !is_incomplete(db, key))
 }
 
-/// Whether the key's value caused the error. Redis then leaves the key unchanged as well, so the staged value is still right.
+/// Whether the key's value caused the error. Redis then leaves the key unchanged as well, so the staged value
+/// is still right.
 fn fails_in_redis_too(error: &ServerError) -> bool {
     error.code() == "WRONGTYPE" || sink::text(error).starts_with("value is not")
 }

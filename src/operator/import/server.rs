@@ -23,7 +23,8 @@ use crate::operator::status::NodeClient;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: usize = 1_000;
-/// The initial number of keys per pipeline. It then adapts so that the replies total about `PIPELINE_REPLY_BYTES`.
+/// The initial number of keys per pipeline. It then adapts so that the replies total about
+/// `PIPELINE_REPLY_BYTES`.
 const PIPELINE_KEYS_INITIAL: usize = 64;
 const PIPELINE_REPLY_BYTES: usize = 4 << 20;
 /// Longer strings are not decoded, but forwarded as `DUMP` payloads.
@@ -170,8 +171,8 @@ fn import_from(
     Ok(())
 }
 
-/// Returns all database numbers and the approximate total key count. Empty-looking databases are included,
-/// because Gyre's key counts lag.
+/// Returns all database numbers and the approximate total key count. Databases that `INFO` reports as empty
+/// are included, because Gyre's key counts lag.
 pub fn databases(connection: &mut Connection) -> Result<(Vec<u64>, u64), RedisError> {
     let (counts, mut databases) = (key_counts(connection)?, Vec::new());
     for db in 0.. {

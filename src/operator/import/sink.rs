@@ -62,7 +62,8 @@ impl Sink {
         Ok(Sink { keep_existing, batch: Batch::default(), queue, writers, summary })
     }
 
-    /// Queues the write of a key that expires at the Unix time `expiry_ms`. The deadline is absolute, so a retry does not extend it.
+    /// Queues the write of a key that expires at the Unix time `expiry_ms`. The deadline is absolute, so a
+    /// retry does not extend it.
     pub(super) fn put(
         &mut self,
         db: u64,
@@ -208,7 +209,8 @@ impl BatchWriter {
 
     /// Writes one batch. An error means that it should be retried.
     fn write(&mut self, batch: &Batch, is_retry: bool) -> Result<(), CliError> {
-        // After a timeout the old connection may hold half a request, or late replies that would be taken for new ones.
+        // After a timeout, the old connection may hold half a request, or late replies that would be mistaken
+        // for new ones.
         if is_retry {
             self.connection = connect(&self.target)?;
         }

@@ -1,8 +1,9 @@
-//! The staging node: a private, temporary single-node server on which `gyre import` replays an append-only file.
+//! The staging node: a private, temporary single-node server on which `gyre import` replays an append-only
+//! file.
 //!
-//! The importer does not start the server itself. It starts a [supervisor](supervise), which stops the server and removes its
-//! directory when the supervisor's standard input is closed. The kernel closes that pipe however the importer ends, so even SIGKILL
-//! leaves no process and no files behind.
+//! The importer does not start the server itself. It starts a [supervisor](supervise), which stops the server
+//! and removes its directory when the supervisor's standard input is closed. The kernel closes that pipe
+//! however the importer ends, so even SIGKILL leaves no process and no files behind.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -25,7 +26,8 @@ pub const SUPERVISOR_COMMAND: &str = "import-staging";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The node's data is disposable, and its limits are as wide as possible: the target cluster decides what it accepts.
+/// The staging node's settings. Its data is disposable, and its limits are as high as possible, because the
+/// target cluster decides what it accepts.
 const SETTINGS: [(&str, &str); 12] = [
     ("GYRE_BIND", "127.0.0.1"),
     ("GYRE_HTTP_PORT", "0"),
@@ -54,7 +56,7 @@ impl Staging {
         let mut staging = Staging::spawn().map_err(ImportError::staging)?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            // A write is rejected until the ring has formed and the clock has settled.
+            // A write is rejected until the node has bootstrapped and trusts its clock.
             let probe = staging.target.query(&["FLUSHDB"]);
             if let Some(status) = staging.supervisor.try_wait().map_err(ImportError::staging)? {
                 return Err(ImportError::staging(format!("it did not start ({status})")));
@@ -79,9 +81,9 @@ impl Staging {
         command.env_remove("NOTIFY_SOCKET").envs(SETTINGS);
         command.env("GYRE_PORT", port.to_string()).env("GYRE_PEER_PORT", peer_port.to_string());
         command.env("GYRE_PROTO_MAX_BULK_LEN", STRING_BYTES_MAX.to_string());
-        // In the environment, because other users can read a command line.
+        // Pass secrets in the environment, because other users can read a command line.
         command.env("GYRE_REQUIREPASS", &password).env("GYRE_CLUSTER_SECRET", random_name());
-        // A process group of its own, so that Ctrl-C does not end the supervisor before it has cleaned up.
+        // Use a separate process group, so that Ctrl-C does not end the supervisor before it has cleaned up.
         command.arg(SUPERVISOR_COMMAND).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let host = Ipv4Addr::LOCALHOST.to_string();
         let target = NodeClient { host, port, user: None, password: Some(password), tls: None };
@@ -96,7 +98,8 @@ impl Drop for Staging {
     }
 }
 
-/// Runs a server in a new temporary directory until standard input is closed or the server exits, then removes the directory.
+/// Runs a server in a new temporary directory until standard input is closed or the server exits, then
+/// removes the directory.
 ///
 /// # Errors
 /// The directory cannot be created or removed, or the server cannot be started.

@@ -1,4 +1,4 @@
-//! `gyre topology`, `decommission`, `remove` and `set`: request ring transitions and show their progress.
+//! `gyre topology`, `gyre decommission` and `gyre remove`: request ring transitions and show their progress.
 
 use std::io::{self, IsTerminal};
 use std::thread;

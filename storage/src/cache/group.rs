@@ -44,7 +44,8 @@ pub(super) struct GroupLocation {
 
 impl GroupLocation {
     pub(super) fn of(hash: u64) -> GroupLocation {
-        // The table takes its bucket from the low bits and its tag from the top seven.
+        // Use the middle bits: the stripe's hash table takes its bucket from the low bits, and its tag from
+        // the top seven.
         let bits = (hash >> 40) as usize;
         let stripe = bits % STRIPES;
         GroupLocation { stripe, group: stripe * GROUPS_PER_STRIPE + (bits / STRIPES) % GROUPS_PER_STRIPE }

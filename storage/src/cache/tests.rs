@@ -73,7 +73,7 @@ fn row(key: usize, cell: Cell, hlc: u64, base: u64) -> Row<'static> {
             let base = Version { hlc: Hlc(hlc / 64 * 32 + key as u64 * 4), node: 1 };
             Body::Siblings { base, set: Vec::leak(bytes) }
         }
-        Cell::Element { .. } | Cell::Patch => unreachable!("see the tests of elements"),
+        Cell::Element { .. } | Cell::Patch => unreachable!("elements are tested in elements/tests.rs"),
     };
     Row { key: KeyRef::new(0, KEYS[key]), cell, version, expiry: Some(UnixMillis(9)), body }
 }

@@ -46,8 +46,8 @@ impl BucketDiff {
 pub(crate) struct BucketDigestsBuilder {
     digests: Vec<u64>,
     rows: usize,
-    /// The newest tombstone. As in the key's digest, others are ignored; if no element is live, only this one
-    /// is compared.
+    /// The newest tombstone. As in the key's digest, older tombstones are ignored. If no element is live,
+    /// only this one is compared.
     newest_tombstone: Option<(Version, ElementId)>,
 }
 
@@ -88,6 +88,6 @@ fn folded(digests: &[u64], buckets: usize) -> impl Iterator<Item = u64> {
 }
 
 fn bucket_of(id: ElementId, buckets: usize) -> usize {
-    // Bounded by `buckets`.
+    // The remainder is less than `buckets`, so it fits.
     usize::try_from(hash_id(id) % buckets.max(1) as u64).unwrap_or_default()
 }

@@ -2,9 +2,9 @@
 //!
 //! The bytes are stored in *chunks*, one element each, so that an update writes only the chunks that it
 //! touches. The first update of a long string copies all of it into chunks and writes a
-//! [marker](ElementId::REWRITTEN), after which the register's value is ignored. Chunks that are merely copied get
-//! the version just above the register's, so first updates on both sides of a partition both survive. (If
-//! another string was written in the meantime, newer chunks overlay it.)
+//! [marker](ElementId::REWRITTEN), after which the register's value is ignored. Chunks that are merely copied
+//! get the version just above the register's, so if each side of a network partition makes a first update,
+//! both updates survive. (If another string was written in the meantime, newer chunks overlay it.)
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -29,7 +29,8 @@ impl ElementId {
         matches!(self.kind, ElementKind::Chunk | ElementKind::Sketch)
     }
 
-    /// Whether this is a chunk beyond the maximum string length. A reader would allocate all bytes before it.
+    /// Whether this is a chunk beyond the maximum string length. Such a chunk is rejected, because a reader
+    /// would allocate all the bytes that precede it.
     pub(super) fn exceeds_string_limit(self) -> bool {
         self.kind == ElementKind::Chunk && self.raw >= CHUNKS_MAX && self != ElementId::REWRITTEN
     }
@@ -134,8 +135,8 @@ fn start_of(id: ElementId) -> usize {
     usize::try_from(id.raw).unwrap_or(usize::MAX).saturating_mul(CHUNK_BYTES)
 }
 
-/// Copies the overlapping part of `new`, which begins at string offset `from`, into `bytes`, which begins at
-/// offset `start`.
+/// Copies the overlapping part of `source`, which begins at string offset `source_start`, into `target`,
+/// which begins at `target_start`.
 fn copy_overlap(bytes: &mut [u8], start: usize, from: usize, new: &[u8]) {
     let to = bytes.get_mut(from.saturating_sub(start)..).unwrap_or_default();
     let new = new.get(start.saturating_sub(from)..).unwrap_or_default();

@@ -3,8 +3,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Fits a field with a short value, or a member with its score. With its length, it fills a multiple of 8
-/// bytes.
+/// Maximum length of inline content: enough for a hash field with a short value, or a member with its score.
+/// Together with the length and the enum tag, it fills a multiple of 8 bytes.
 const SHORT_MAX: usize = 38;
 
 /// Bytes that are cheap to clone. Short content is stored inline, so cloning many elements touches no other

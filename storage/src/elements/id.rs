@@ -40,8 +40,8 @@ impl ElementKind {
     pub const TYPES: [ElementKind; 5] =
         [ElementKind::Hash, ElementKind::Set, ElementKind::SortedSet, ElementKind::List, ElementKind::Stream];
 
-    /// This kind's bit in a one-byte mask. Entries share the bit of their stream, because a projection that
-    /// omits one omits the other.
+    /// This kind's bit in a one-byte mask. `StreamEntry` shares the bit of `Stream`, because a projection
+    /// that omits one omits the other.
     pub(crate) fn bit(self) -> u8 {
         1 << (self as u8).min(ElementKind::Stream as u8)
     }
@@ -52,8 +52,8 @@ impl ElementKind {
     }
 }
 
-/// An element ID: the hash of the name in hashes, sets and sorted sets, the push time in lists, and the entry
-/// ID in streams.
+/// An element ID: the hash of the name in hashes, sets and sorted sets, the position and the pushing actor in
+/// lists, and the entry ID in streams.
 // Packed, because alignment would add 16 bytes to each element.
 #[repr(Rust, packed(8))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -15,12 +15,12 @@ const VERSION_DIRECTIVE: ElementId = ElementId { kind: ElementKind::Metadata, ra
 /// A list of element rows. Most have the version of the row that carries the patch. Encoding:
 ///
 /// ```text
-/// { kind u8 | ID u128 BE | 0: a deletion ∣ 1 + length of content varint | content }
+/// { kind u8 | ID u128 BE | length of content + 1 varint (0 for a deletion) | content }
 /// ```
 /// An element's content is the length of the name (varint), the name, and the value. For an expiry, it is the
 /// Unix time in milliseconds. For a trim watermark, it is the watermark's position (u64 BE; for streams, see
-/// [`StreamTrim::content`]). At [`VERSION_DIRECTIVE`], it is the version of all following entries (hlc u64 BE, node u64
-/// BE).
+/// [`StreamTrim::content`]). At [`VERSION_DIRECTIVE`], it is the version of all following entries (hlc u64
+/// BE, node u64 BE).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Patch(Vec<u8>);
 
@@ -78,7 +78,7 @@ impl Patch {
         self.0.extend(at.into_iter().flat_map(|at| at.0.to_be_bytes()));
     }
 
-    /// Raises a list's trim watermark, deleting the elements pushed up to `added_up_to`. See
+    /// Raises a list's trim watermark, deleting the elements pushed up to `up_to`. See
     /// [`Elements::list_watermark_after_pop`](super::Elements::list_watermark_after_pop).
     pub fn trim_list(&mut self, watermark_id: ElementId, up_to: u64) {
         self.put_id(watermark_id);
@@ -94,7 +94,8 @@ impl Patch {
         self.0.extend_from_slice(&content);
     }
 
-    /// Gives the entries added from now on `version`, which is older than the version of the carrying row.
+    /// Assigns `version` to all entries that are added after this call. It must be older than the version of
+    /// the row that carries the patch.
     pub fn set_version(&mut self, version: Version) {
         self.put_id(VERSION_DIRECTIVE);
         varint::put(&mut self.0, 17);

@@ -1,14 +1,15 @@
 //! Trim watermarks for streams, which periodically replace the tombstones of deleted elements.
 //!
-//! Each primary adds elements only at IDs that contain its [rank](ElementId::rank), which is its position in the
-//! key's preference list. It therefore knows all elements of that rank, and can write a [trim
-//! watermark](super::watermarks): a row that deletes all of them up to some ID, except for a list of retained
-//! ones. The watermark advances only over ranges with several tombstones per retained element. So a stream's
-//! size stays proportional to its live elements, even if an old one is never deleted.
+//! Each primary adds elements only at IDs that contain its [rank](ElementId::primary_rank), which is its
+//! position in the key's preference list. It therefore knows all elements of that rank, and can write a
+//! [trim watermark](super::watermarks): a row that deletes all of them up to some ID, except for a list of
+//! retained ones. The watermark advances only over ranges with several tombstones per retained element. So a
+//! stream's size stays proportional to its live elements, even if an old one is never deleted.
 //!
 //! The exception is an entry whose ID the client chose: a primary of any rank may have added it, possibly on
 //! the other side of a network partition. The watermark of entries therefore carries a version vector
-//! ([`ObservedWrites`]), and removes only the entries and tombstones of other primaries that its author had seen.
+//! ([`ObservedWrites`]). It removes the entries and tombstones of other primaries only if its author had seen
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,8 @@ use super::{ElementId, ElementKind, Elements};
 use crate::version::{Hlc, Version};
 
 /// The rank of IDs that belong to no single primary. No trim watermark covers them, so their tombstones
-/// remain until tombstone GC. Primaries from this position in the preference list on also use this rank.
+/// remain until tombstone GC. A primary at this position in the preference list, or a later one, also uses
+/// this rank.
 pub const SHARED_RANK: u8 = 15;
 /// The bit position of the primary rank in the sequence number of a stream entry ID.
 pub const RANK_SHIFT: u32 = 32;
@@ -48,9 +50,11 @@ pub struct StreamTrim {
     pub observed: ObservedWrites,
 }
 
-/// A version vector: the newest write of each primary rank and of each node that the author of a watermark had seen.
+/// A version vector: the newest write of each primary rank and of each node that the author of a watermark
+/// had seen.
 ///
-/// An entry records the rank that added it. A tombstone has only its version, and so the node that wrote it.
+/// An entry records the rank that added it. A tombstone has only its version, which identifies the node that
+/// wrote it.
 pub type ObservedWrites = BTreeMap<WriteOrigin, Hlc>;
 
 /// The key of an entry of [`ObservedWrites`].
@@ -83,8 +87,8 @@ impl StreamTrim {
         id.stream_watermark_id() == Some(self.watermark_id) && id.raw <= self.up_to
     }
 
-    /// The content of the watermark's row, all big-endian: `added_up_to` u128, `remaining` u64, the length of
-    /// `observed` u16, its entries (tag u8, rank or node u64, clock u64), and each ID in `retained` u128.
+    /// The content of the watermark's row, all big-endian: `up_to` u128, `remaining` u64, the length of
+    /// `observed` u16, its entries (tag u8, rank or node u64, timestamp u64), and each ID in `retained` u128.
     pub(crate) fn content(&self) -> Vec<u8> {
         let count = u16::try_from(self.observed.len()).unwrap_or(u16::MAX);
         let mut content = self.up_to.to_be_bytes().to_vec();
@@ -140,7 +144,8 @@ impl TrimWatermark {
         id.raw <= self.end() && retained.binary_search(&id.raw.to_be_bytes()).is_err()
     }
 
-    /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a tombstone.
+    /// Whether the author of this watermark had seen the row of a stream entry. `content` is `None` for a
+    /// tombstone.
     pub(super) fn has_observed(&self, id: ElementId, version: Version, content: Option<&[u8]>) -> bool {
         let rank = content.and_then(split_content).map(|(name, _)| name.first().copied().unwrap_or(0));
         let is_author =
@@ -234,7 +239,7 @@ impl Elements {
 
     /// The version vector of this stream, which includes that of its `previous` watermark.
     fn observed(&self, previous: Option<&TrimWatermark>) -> ObservedWrites {
-        // A stream's first elements are one for each rank, which every XADD of that rank rewrites.
+        // A stream's metadata begins with one element per rank, which every XADD of that rank rewrites.
         let heads = self.iter(ElementKind::Stream, 0).map_while(|head| {
             Some((u8::try_from(head.id.raw).ok().filter(|rank| *rank <= SHARED_RANK)?, head.version))
         });

@@ -53,8 +53,8 @@ impl TrimWatermark {
 }
 
 impl ElementId {
-    /// The ID of the watermark row for the actor and the list side of the element `pushed`; `None` if that is
-    /// not a list element.
+    /// The ID of the watermark row for the actor that pushed the element `pushed`, on that side of the list.
+    /// `None` if it is not a list element.
     fn list_watermark_id(pushed: ElementId) -> Option<ElementId> {
         let (high, actor) = pushed.halves();
         let list_side = 1 + u128::from(high >= LIST_MIDDLE);
@@ -162,9 +162,9 @@ impl Elements {
         }
     }
 
-    /// The watermark that deletes the element `check_pop` from `list_side`: the ID of its row, and the position up to
-    /// which it trims. Returns `None` if the watermark would pass a live element, in which case the deletion
-    /// needs a tombstone.
+    /// The watermark that deletes the element `popped` from `list_side`: the ID of its row, and the position
+    /// up to which it trims. Returns `None` if the watermark would pass a live element, in which case the
+    /// deletion needs a tombstone.
     pub fn list_watermark_after_pop(
         &self,
         popped: ElementId,

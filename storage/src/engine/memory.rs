@@ -126,7 +126,7 @@ impl MemoryDisk {
         state.1 -= 1;
     }
 
-    /// Discards the dirty markers of the Merkle tree segments, as if they had not been persisted. For tests
+    /// Discards the dirty marks of the Merkle tree segments, as if they had not been persisted. For tests
     /// with planted bugs.
     pub fn lose_dirty_marks(&self) {
         self.disk.write().entries_mut(Family::Dirty).clear();
@@ -195,7 +195,7 @@ pub(crate) struct MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// Opens `disk`. Compactions apply the flush versions in `flush_versions`.
+    /// Opens `disk`. Compactions apply `flush_versions`.
     pub(crate) fn new(disk: MemoryDisk, flush_versions: FlushVersions) -> MemoryEngine {
         MemoryEngine { disk, flush_versions }
     }

@@ -68,8 +68,7 @@ pub(crate) struct RocksEngine {
 type DbGuard<'a> = MappedRwLockReadGuard<'a, Arc<DB>>;
 
 impl RocksEngine {
-    /// Opens or creates the database in `options.dir`. The compaction filter applies the flush versions in
-    /// `flush_versions`.
+    /// Opens or creates the database in `options.dir`. The compaction filter applies `flush_versions`.
     pub(crate) fn open(
         options: &StoreOptions,
         flush_versions: FlushVersions,
@@ -182,7 +181,8 @@ impl RocksEngine {
         let written = throttled.and_then(|()| {
             db.write_opt(WriteBatch::from_data(batch), options).map_err(|error| self.storage_error(error))
         });
-        // A write reads no SST file, so a compaction hit the corruption, and none of the batch was written.
+        // A write reads no SST file, so this error comes from a compaction that hit the corruption. None of
+        // the batch was written.
         if let Err(StorageError::Corrupt { .. }) = written {
             self.stop_writes();
         }

@@ -37,7 +37,7 @@ pub(crate) struct LargeKeyReader<'a> {
 }
 
 impl<'a> LargeKeyReader<'a> {
-    /// Opens `key`, ignoring rows at or below the flush version `flush_version`.
+    /// Opens `key`, ignoring rows at or below `flush_version`.
     pub(crate) fn open(
         engine: &'a dyn Engine,
         key: KeyRef<'_>,
@@ -120,8 +120,8 @@ impl<'a> LargeKeyReader<'a> {
         })
     }
 
-    /// Reads a projection: the elements with the IDs in `ids`, and the kinds that have other elements.
-    /// Long strings are left empty.
+    /// Reads a projection: the elements with the IDs in `ids`, and whether the key has other elements of each
+    /// kind. Long strings are left empty.
     pub(crate) fn projection(&self, ids: &[u8]) -> Result<RecordAssembler, StorageError> {
         let named: BTreeSet<ElementId> = ElementId::decode_all(ids).chain([ElementId::REWRITTEN]).collect();
         let mut assembler = RecordAssembler::default();

@@ -100,7 +100,8 @@ impl<'a> RecordBuilder<'a> {
                     *own = cell;
                 }
             }
-            // A record counts its cells in 16 bits; a key gains one cell per node restart, so the bound is remote.
+            // A record stores its number of counter cells in 16 bits. A key gains one cell per node restart,
+            // so this limit is unlikely to be reached.
             Err(at) if self.counters.len() < usize::from(u16::MAX) => self.counters.insert(at, cell),
             Err(_) => {}
         }
@@ -111,8 +112,8 @@ impl<'a> RecordBuilder<'a> {
         self.register.map_or(Version::ZERO, |register| register.version)
     }
 
-    /// The register, unless it is a purge marker next to other cells, which are based on the absence of a
-    /// register.
+    /// The register, unless it is a [purge marker](Record::apply_gc_watermark) and the key has other cells.
+    /// Those cells were written as if the key had no register.
     fn visible_register(&self) -> Option<Register<'a>> {
         let has_cells = !self.counters.is_empty() || !self.siblings.is_empty() || !self.elements.is_empty();
         self.register.filter(|r| r.version > Version::ZERO || !has_cells)

@@ -30,7 +30,7 @@ impl EffectiveExpiry {
         (self != EffectiveExpiry::NEVER).then_some(self.0)
     }
 
-    /// The effective expiry of a key whose only row is `row`, under the flush version `flush_version`.
+    /// The effective expiry of a key whose only row is `row`, under `flush_version`.
     pub(crate) fn from_row(row: &Row<'_>, flush_version: Version) -> EffectiveExpiry {
         match (Register::of(row), row.body) {
             (Some(register), _) if register.version > flush_version => register.effective_expiry(),
@@ -51,8 +51,8 @@ impl Register<'_> {
 }
 
 impl Record {
-    /// The effective expiry under the flush version `flush_version`: the key has a [view](Record::view) before that
-    /// time, and none after. Cheap for keys without siblings.
+    /// The effective expiry under `flush_version`: the key has a [view](Record::view) before that time, and
+    /// none after. Cheap for keys without siblings.
     pub(crate) fn effective_expiry(&self, flush_version: Version) -> EffectiveExpiry {
         let elements = self.elements().map(|elements| elements.since(flush_version));
         let collection = elements.filter(|elements| elements.kind().is_some());

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 64 | bit mask of omitted kinds u8 | head length u32 | head (a record without elements) | elements
-//! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | (content length + 1 varint, content) ∣ 0
+//! element = ID (kind u8, u128 BE) | version (hlc u64, node u64) | length + 1 varint (0: tombstone) | content
 //! ```
 
 use super::{ELEMENTS, Record, put_version, version_at};

@@ -16,9 +16,10 @@
 //! merge remains commutative, associative and idempotent. Once a write has seen all others, its cell is the
 //! only one.
 //!
-//! A cell that is superseded by an *older* version is kept, because its actor must find the cell's version in
-//! the record in order to assign a higher one to its next row. (Such a cell on an older base is ignored by
-//! reads. It arises when a SET with a lagging clock is concurrent with a write that has a context.)
+//! A cell is kept if the row that supersedes it has an *older* version, because its actor must find the
+//! cell's version in the record in order to assign a higher one to its next row. (Such a cell on an older
+//! base is ignored by reads. It arises when a SET with a lagging clock is concurrent with a write that has a
+//! causal context.)
 
 use std::borrow::Cow;
 
@@ -37,7 +38,7 @@ const CELL_HEADER_BYTES: usize = 44;
 /// The newest row of one sibling cell of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SiblingCell<'a> {
-    /// The node incarnation that owns the cell.
+    /// The actor that owns the cell.
     pub actor: u64,
     pub version: Version,
     /// The register version that the set is based on.
@@ -50,7 +51,7 @@ pub struct SiblingCell<'a> {
 pub struct SiblingState<'a> {
     /// The version that the set is based on: the register's, or a newer one that a cell refers to.
     pub base: Version,
-    /// The values written with a context. The actor [`PLAIN`] represents writes without one.
+    /// The values written with a causal context. The actor [`PLAIN`] represents writes without one.
     pub set: SiblingSet<'a>,
     /// The dot of the visible write without a context, if any. A context must cover it, under [`PLAIN`], to
     /// replace that write.
@@ -76,8 +77,8 @@ pub(super) struct StagedSiblings<'a> {
 
 impl StagedSiblings<'_> {
     /// Whether `other`, a row of the same cell, wins the merge: it is newer, or it is a less swept form of
-    /// this row, as for registers (see [`Register::is_superseded_by`]). Values are swept individually, so the form
-    /// with fewer swept values is the earlier one.
+    /// this row, as for registers (see [`Register::is_superseded_by`]). Values are swept individually, so the
+    /// form with fewer swept values is the earlier one.
     fn is_superseded_by(&self, other: &StagedSiblings<'_>) -> bool {
         let swept = |staged: &StagedSiblings<'_>| decoded(&staged.cell()).swept();
         self.version < other.version
@@ -108,7 +109,8 @@ impl SiblingState<'_> {
 }
 
 impl Record {
-    /// Whether the key was written with a context since it was last written without one.
+    /// Whether the key was written with a causal context (`VC.SET`) since its last plain write, such as
+    /// `SET`.
     pub fn has_siblings(&self) -> bool {
         self.sibling_cells().next().is_some()
     }
@@ -196,7 +198,7 @@ impl Record {
         Some(Version { hlc: Hlc::from_millis(purge_marker.expiry?.0.saturating_add(1)), node: 0 })
     }
 
-    /// Whether a key with siblings has no live value at the GC watermark `gc_watermark`, and no row above it.
+    /// Whether a key with siblings has no live value at `gc_watermark`, and no row above it.
     pub(super) fn siblings_are_dead_at(&self, gc_watermark: Hlc) -> bool {
         let state = self.sibling_state();
         let has_expired = |expiry: Option<UnixMillis>| expiry.is_some_and(|at| at.0 <= gc_watermark.millis());
@@ -344,7 +346,7 @@ fn take_cell(bytes: &[u8]) -> Option<(SiblingCell<'_>, &[u8])> {
     Some((SiblingCell { actor, version, base, set }, rest))
 }
 
-/// Writers limit sets to far less than 4 GiB.
+/// Appends a length as a u32. Writers limit sets to far less than 4 GiB.
 fn put_length(out: &mut Vec<u8>, bytes: usize) {
     out.extend_from_slice(&u32::try_from(bytes).unwrap_or(u32::MAX).to_le_bytes());
 }

@@ -20,7 +20,7 @@ pub enum ValueView<'a> {
 }
 
 impl<'a> ValueView<'a> {
-    /// The string a client sees, an integer as decimal text; `None` for a collection.
+    /// The string that a client sees, with an integer formatted as decimal text; `None` for a collection.
     pub fn text(self) -> Option<Cow<'a, [u8]>> {
         match self {
             ValueView::Bytes(bytes) => Some(Cow::Borrowed(bytes)),
@@ -73,15 +73,15 @@ impl Record {
         )
     }
 
-    /// The memory that the record takes once its string is assembled, in bytes. That exceeds [`Record::bytes`] for a
-    /// sparse string, whose chunks of zeros are not stored.
+    /// The memory that the record takes once its string is assembled, in bytes. That exceeds
+    /// [`Record::bytes`] for a sparse string, whose chunks of zeros are not stored.
     pub fn assembled_bytes(&self) -> usize {
         let chunked = self.elements().filter(|elements| elements.len(ElementKind::Chunk) > 0);
         self.bytes().max(chunked.map_or(0, |elements| ChunkedString::new(&[], elements).len()))
     }
 
-    /// Returns an equal record. For a sparse string, it no longer shares the assembled string that
-    /// [`Record::view`] memoizes with earlier clones. Otherwise the row cache could hold hundreds of
+    /// Returns an equal record. [`Record::view`] memoizes the assembled string, and clones normally share it.
+    /// For a sparse string, the returned record does not. Otherwise the row cache could hold hundreds of
     /// megabytes for a record that it accounts as one chunk.
     #[must_use]
     pub fn detached(self) -> Record {
@@ -121,8 +121,8 @@ impl Record {
         self.has_expired(now) || self.has_sibling_cells() && !self.is_live(now)
     }
 
-    /// Whether this replica swept the value although another had extended its expiry. Repair must then
-    /// restore the value.
+    /// Whether this replica swept the value although another replica had extended its expiry. Repair must
+    /// then restore the value.
     pub(super) fn is_swept_too_early(&self) -> bool {
         let is_extended = |elements: &Elements| elements.deadline().is_some() && !elements.is_rewritten();
         self.elements().is_some_and(is_extended)
@@ -154,7 +154,7 @@ impl Record {
         self.active_counters_above(Version::ZERO)
     }
 
-    /// Like [`Record::active_counters`], under the flush version `flush_version`.
+    /// Like [`Record::active_counters`], under `flush_version`.
     pub(super) fn active_counters_above(
         &self,
         flush_version: Version,
@@ -167,7 +167,7 @@ impl Record {
         self.counters().filter(move |cell| cell.base == base && cell.version > since)
     }
 
-    /// The value written without a context, unless it has been replaced.
+    /// The *plain* value: the one written without a causal context, unless it has been replaced.
     ///
     /// A register that counters are based on is normally an integer. If it is not, its bytes win and the
     /// counters are ignored.
@@ -191,7 +191,8 @@ impl Record {
         }
     }
 
-    /// The string encoding of the value that [`Record::view`] returns, if it cannot be inferred from the value.
+    /// The string encoding of the value that [`Record::view`] returns, if it cannot be inferred from the
+    /// value.
     pub fn encoding(&self, now: UnixMillis) -> Option<StringEncoding> {
         let encoding = self.register()?.encoding?;
         let is_visible = !self.has_sibling_cells() && matches!(self.view(now), Some(ValueView::Bytes(_)));

@@ -5,8 +5,8 @@ use crate::elements::Elements;
 use crate::version::{Hlc, UnixMillis, Version};
 
 impl Record {
-    /// Applies the flush version `flush_version`: drops every row at or below it, and makes the register at least a
-    /// tombstone of that version. [`Version::ZERO`] means no flush.
+    /// Applies `flush_version`: drops every row at or below it, and makes the register at least a tombstone
+    /// of that version. [`Version::ZERO`] means no flush.
     pub fn apply_flush_version(&self, flush_version: Version) -> Record {
         let mut cells = self.counters().map(|c| c.version).chain(self.all_sibling_cells().map(|c| c.version));
         if flush_version == Version::ZERO
@@ -41,9 +41,9 @@ impl Record {
             || self.elements().is_some_and(is_empty)
     }
 
-    /// Whether the key is dead at the GC watermark `gc_watermark`: its register is at or below the watermark, and
-    /// is either a tombstone that no counter is based on or a value that had expired by then. This depends
-    /// only on the rows, not on a clock, so replicas with the same rows agree.
+    /// Whether the key is dead at `gc_watermark`: its register is at or below the watermark, and is either a
+    /// tombstone that no counter is based on or a value that had expired by then. This depends only on the
+    /// rows, not on a clock, so replicas with the same rows agree.
     pub fn is_dead_at(&self, gc_watermark: Hlc) -> bool {
         if !self.may_be_dead() {
             return false;
@@ -74,7 +74,7 @@ impl Record {
         is_deleted && self.counters().all(|cell| cell.base <= register.version)
     }
 
-    /// Applies the GC watermark `gc_watermark`: if the key is dead, drops the register and every older row.
+    /// Applies `gc_watermark`: if the key is dead, drops the register and every older row.
     ///
     /// A completely dead key leaves a *purge marker*, which has no rows and the digest of [`Record::ABSENT`].
     /// The marker counts as expired (its expiry is the watermark), so an increment writes a new register, and

@@ -39,8 +39,9 @@ impl Store {
         self.commit(batch)
     }
 
-    /// Adds `rows` to `batch`, and commits the batch whenever their key names would exceed [`REPEATED_NAME_BYTES_MAX`].
-    /// The caller commits the rest. For repairs, whose rows need not be stored atomically. May block.
+    /// Adds `rows` to `batch`, and commits the batch whenever their key names would exceed
+    /// [`REPEATED_NAME_BYTES_MAX`]. The caller commits the rest. For repairs, whose rows need not be stored
+    /// atomically. May block.
     ///
     /// # Errors
     /// As [`Store::commit`]. Earlier rows may be stored.
@@ -62,10 +63,10 @@ impl Store {
         Ok(())
     }
 
-    /// Retains the rejected rows of cells that only this node writes. Other replicas may have them. This node
-    /// derives a cell's next row from its local state, so that row would undo the rejected one. The rejected
-    /// row is therefore written first, once space is available. (If writes never resume, the store is
-    /// reopened by a new process, which is a different actor.)
+    /// Retains the rows that a full disk rejected if they belong to cells that only this node writes. Other
+    /// replicas may have these rows. This node derives a cell's next row from its local state, so the next
+    /// row would undo the rejected one. The rejected row is therefore written first, once space is available.
+    /// (If writes never resume, the store is reopened by a new process, which is a different actor.)
     fn retain_rejected_rows(&self, batch: &mut Batch) {
         let (mut rejected, own) = (self.rejected_rows.lock(), batch.actor());
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
@@ -79,9 +80,9 @@ impl Store {
         }
     }
 
-    /// Whether this node may write its own counter or sibling cells. It may not while the store is poisoned, or while
-    /// such a row that a full disk rejected is still unwritten: reads do not return that row, other replicas may have
-    /// it, and the cell's next row must descend from it.
+    /// Whether this node may write its own counter or sibling cells. It may not while the store is poisoned,
+    /// or while a row of such a cell, rejected by a full disk, is still unwritten. Reads do not return that
+    /// row, other replicas may have it, and the cell's next row must descend from it.
     pub fn accepts_own_cells(&self) -> bool {
         self.poison.get().is_none() && !self.has_rejected_rows()
     }
@@ -171,7 +172,8 @@ impl Store {
             }
         }
         // After this fence, a caller that checks for RMWs sees every RMW that missed these rows (see
-        // `TimestampBounds::begin_rmw`). Likewise, a poller of the change log is either notified or sees the rows.
+        // `TimestampBounds::begin_rmw`). Likewise, a poller of the change log is either notified or sees the
+        // rows.
         fence(Ordering::SeqCst);
         let (_, chunks) = batch.staged(cache::PREFETCH_KEYS_MAX);
         self.changes.add(chunks.flatten().filter_map(|staged| {
@@ -184,7 +186,7 @@ impl Store {
 
 /// A decoded staged row.
 struct Parsed<'a> {
-    /// Only the prefix of its position is known.
+    /// Only the top 32 bits of this key's ring position are set.
     key: KeyRef<'a>,
     row: Row<'a>,
     /// Whether the value is stored separately, in parts.

@@ -1,5 +1,5 @@
-//! Recounts of the key counts. A recount scans every key of a slot, so after a restart it also fills the row
-//! cache's Bloom filter.
+//! Recounting of keys, which corrects inexact key counts. A recount scans every key of a slot, so after a
+//! restart it also fills the row cache's Bloom filter.
 
 use std::sync::atomic::Ordering;
 
@@ -17,8 +17,8 @@ use crate::visibility::Visibility;
 
 /// Maximum number of keys in uncounted slots that [`Store::count_keys`] scans. The rest is extrapolated.
 const UNCOUNTED_KEYS_MAX: usize = 1 << 20;
-/// Maximum number of keys in inexact slots that it recounts: less than a millisecond of work. Other slots
-/// keep their estimates until [`Store::recount_step`] reaches them.
+/// Maximum number of keys in inexact slots that [`Store::count_keys`] recounts: less than a millisecond of
+/// work. Other slots keep their estimates until [`Store::recount_step`] reaches them.
 const INEXACT_KEYS_MAX: usize = 1_024;
 /// The cost of starting a walk, in keys scanned.
 const SEEK_COST_KEYS: usize = 64;

@@ -16,7 +16,8 @@ use crate::row::Row;
 use crate::slots::SlotSet;
 use crate::version::{Hlc, Version};
 
-/// Number of times [`Store::delete_fallback_rows`] tries to find the key's cache group without a commit in flight.
+/// Number of times [`Store::delete_fallback_rows`] tries to find the key's cache group without a commit in
+/// flight.
 pub(super) const HANDOFF_ATTEMPTS_MAX: usize = 10_000;
 /// The same limit for tombstone GC and the expiry sweeper, which leave a busy key to their next pass.
 pub(super) const PASS_ATTEMPTS_MAX: usize = 200;
@@ -116,8 +117,8 @@ impl Store {
         self.hints.set_bytes_max(bytes_max);
     }
 
-    /// The oldest timestamp of `key` that the hinted `target` missed, as far as this node knows; 0 if it may
-    /// have missed any write.
+    /// The timestamp of the oldest write to `key` that `target` missed, as far as this node knows; 0 if it
+    /// may have missed any write.
     pub fn first_missed(&self, target: u64, key: KeyRef<'_>) -> Hlc {
         self.hints.first_missed(target, key.hash64())
     }
@@ -183,8 +184,8 @@ impl Store {
     /// Deletes fallback rows after handoff: removes the rows of `key` that `record` covers (its rows, and
     /// older rows of the same cells), with their expiry index entries. Newer rows stay.
     ///
-    /// Does nothing while the key still has a hint, or in the rare case that its cache group always has a
-    /// commit in flight. Returns whether rows were removed. May block on disk I/O.
+    /// Does nothing while the key still has a hint, or in the rare case that every attempt finds a commit in
+    /// flight in its cache group. Returns whether rows were removed. May block on disk I/O.
     pub fn delete_fallback_rows(&self, key: KeyRef<'_>, record: &Record) -> Result<bool, StorageError> {
         self.check_poison()?;
         let find = |batch: &mut Batch| {
@@ -205,8 +206,8 @@ impl Store {
     }
 
     /// Calls `find`, which may be slow, to collect deletions of rows of `key` in a batch, and `write` to
-    /// write it. Returns whether there were any. Returns `None`, and does nothing, if the key has a hint or
-    /// its cache group always has a commit in flight.
+    /// write it. Returns whether there were any. Returns `None`, and does nothing, if the key has a hint, or
+    /// if each of the `attempts` finds a commit in flight in its cache group.
     pub(super) fn remove_rows(
         &self,
         key: KeyRef<'_>,

@@ -102,8 +102,8 @@ impl Store {
         LargeKeyReader::open(self.engine.as_ref(), key, self.flush_versions.for_db(key.db))
     }
 
-    /// Database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has rows.
-    /// May block on disk I/O.
+    /// The database and name of the key in `range` whose [`hash64`](KeyRef::hash64) is `hash`, if it has
+    /// rows. May block on disk I/O.
     pub fn name_of(&self, range: PrefixRange, hash: u64) -> Result<Option<(u8, Vec<u8>)>, StorageError> {
         let name = RefCell::new(None);
         let capture_match = |db, key: &[u8]| {
@@ -128,7 +128,7 @@ impl Store {
         Ok(bucket_digests.finish())
     }
 
-    /// The elements of `key` in the differing buckets `diff`, from ID `from` on, up to about `bytes_max`
+    /// The elements of `key` in the buckets that `diff` lists, from ID `from` on, up to about `bytes_max`
     /// bytes of memory. Always makes progress. The chunks of a string stay on one page. May block on disk
     /// I/O.
     pub fn elements_page(

@@ -1,7 +1,7 @@
 //! The store's part of eviction: size accounting and sampling of keys with their access statistics.
 //!
-//! File sizes are no measure of live data, because files retain overwritten and deleted rows until they are
-//! compacted.
+//! File sizes do not show the amount of live data, because files retain overwritten and deleted rows until
+//! they are compacted.
 
 use super::Store;
 use crate::access_stats::AccessStats;
@@ -24,7 +24,7 @@ pub struct MeasureRequest {
     pub keys: usize,
     /// Keys that have expired at this time are not counted.
     pub now: UnixMillis,
-    /// The slots of interest.
+    /// The slots whose size is also reported separately.
     pub selected: SlotSet,
     /// Whether to return the keys of those slots as samples, and skip all other slots.
     pub with_samples: bool,
@@ -34,7 +34,7 @@ pub struct MeasureRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeasuredPage {
     pub bytes: u64,
-    /// The part of `bytes` in the chosen slots.
+    /// The part of `bytes` in the selected slots.
     pub selected_bytes: u64,
     /// The part of `bytes` in keys without an expiry.
     pub persistent_bytes: u64,

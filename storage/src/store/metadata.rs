@@ -18,11 +18,11 @@ const META_USER_PREFIX: &str = "user.";
 /// Sorts after all names with that prefix.
 const META_USER_END: &str = "user/";
 
-/// The record that is written to probe for free space.
+/// The name of the record that is written to probe for free space.
 const PROBE: &str = "room";
 
-/// How far the clock mark is set ahead of the row that raises it. Commits therefore move it once per this
-/// interval.
+/// How far the clock mark is set ahead of the row that raises it. Commits therefore need to persist it only
+/// once in this interval.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
 impl Store {
@@ -127,8 +127,8 @@ impl Store {
     /// 400 ms.
     ///
     /// Its hybrid logical clock resumes from the [clock mark](Store::clock_mark), which may still be in the
-    /// future. That lead would spread through the cluster and add to the clock skew, until healthy nodes reject
-    /// each other's messages. CockroachDB waits at startup for a similar reason.
+    /// future. That lead would spread through the cluster and add to the clock skew, until healthy nodes
+    /// reject each other's messages. CockroachDB waits at startup for a similar reason.
     pub fn startup_delay(&self, now: UnixMillis) -> Duration {
         Duration::from_millis(self.clock_mark().millis().saturating_sub(now.0).min(CLOCK_MARK_LEAD_MS))
     }

@@ -22,6 +22,7 @@ const BATCH_ROWS_MAX: usize = if cfg!(test) { 4 } else { 1 << 20 };
 pub struct PurgeStep {
     /// Number of keys scanned.
     pub scanned: usize,
+    /// Number of dead keys removed.
     pub keys: usize,
     /// Number of rows removed, including superseded counter and sibling cells of live keys.
     pub rows: usize,
@@ -172,8 +173,8 @@ impl Store {
         self.remove_rows(key, PASS_ATTEMPTS_MAX, find, |batch| self.write_removal(batch)).map(drop)
     }
 
-    /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at the GC watermark
-    /// `watermark`. No row of the key may be in flight.
+    /// Adds to `batch` the deletion of the rows of `key` that are dead or superseded at `watermark`. No row
+    /// of the key may be in flight.
     fn find_purgeable(
         &self,
         key: KeyRef<'_>,

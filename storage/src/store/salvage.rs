@@ -30,12 +30,12 @@ impl Store {
         self.incomplete.check(std::iter::once(slot)).is_ok()
     }
 
-    /// Salvages a [corrupt](Store::corruption_stats) store by replacing its files with a copy of all readable data.
-    /// Reads and writes continue, except for a final pause about as long as opening the store. Returns the
-    /// slots that lost rows. Blocks the calling thread.
+    /// Salvages a [corrupt](Store::corruption_stats) store by replacing its files with a copy of all readable
+    /// data. Reads and writes continue, except for a final pause about as long as opening the store. Returns
+    /// the slots that lost rows. Blocks the calling thread.
     ///
-    /// If the node `has_replicas` of its data, reads of those slots then fail, as after [`Store::mark_incomplete`].
-    /// Otherwise the loss is permanent, and older versions may reappear.
+    /// If other replicas have the data (`has_replicas`), reads of those slots then fail, as after
+    /// [`Store::mark_incomplete`]. Otherwise the loss is permanent, and older versions may reappear.
     ///
     /// # Errors
     /// [`StorageError::Full`] if there is no space for a second copy of all rows, [`StorageError::Corrupt`]
@@ -72,7 +72,7 @@ impl Store {
         stale: &SlotSet,
         write: impl FnOnce(&mut Batch) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // Exclude `clear_marks`, whose caller listed the marks earlier.
+        // Lock out `clear_marks`, whose caller listed the repair marks before this change.
         let _removal = self.hints.begin_removal();
         let current = self.incomplete.all();
         let mut incomplete = SlotSet::clone(&current);
@@ -82,8 +82,8 @@ impl Store {
         for slot in slots.iter() {
             let current = self.engine.get(Family::Meta, hints::mark_name(slot).as_bytes())?;
             let clock = self.clock_mark();
-            // A mark that is unchanged since it was listed is cleared after the anti-entropy session. Change
-            // it, to require another session.
+            // An anti-entropy session in progress clears the repair mark if it is unchanged. Give it a new
+            // value, so that another session is required.
             let is_unchanged = current.as_deref() == Some(&clock.0.to_be_bytes()[..]);
             batch.mark_for_repair(slot, if is_unchanged { Hlc(clock.0 + 1) } else { clock });
         }

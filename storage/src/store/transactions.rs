@@ -1,6 +1,6 @@
 //! The transaction log: the state of unfinished transactions that must survive a restart.
 //!
-//! The store treats keys and values as opaque. They are written by [`Batch::log`](crate::Batch::put_transaction_entry),
+//! The store treats keys and values as opaque. They are written by [`crate::Batch::put_transaction_entry`],
 //! atomically with the rows of the same batch, and read only at startup.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ impl Store {
     /// All entries of the transaction log. May block on disk I/O.
     ///
     /// # Errors
-    /// The log cannot be read.
+    /// Fails if the engine cannot read the log.
     pub fn transaction_log(&self) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, StorageError> {
         let mut log = BTreeMap::new();
         self.engine.walk_range(Family::Transactions, &[], None, &mut |key, value| {

@@ -119,8 +119,8 @@ impl Store {
         dirty.into_iter().collect()
     }
 
-    /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because only a full
-    /// rehash clears that state.
+    /// The dirty segments of `slot` among `requested`. Returns all segments of a stale slot, because only a
+    /// full rehash clears that state.
     fn dirty_in(&self, slot: Slot, stale: &SlotSet, requested: SegmentMask) -> SegmentMask {
         if stale.contains(slot) { SegmentMask::MAX } else { self.tree.marks.dirty_mask(slot) & requested }
     }
@@ -174,7 +174,7 @@ impl Store {
         step
     }
 
-    /// Hashes `wanted`, a list of dirty segments sorted by slot, and stores the digests. On failure, or if a
+    /// Hashes the dirty `segments`, which must be sorted by slot, and stores the digests. On failure, or if a
     /// flush version or GC watermark advances concurrently, nothing changes and all segments stay dirty. The
     /// caller must hold the hashing lock.
     fn hash(&self, wanted: &[(Slot, SegmentMask)]) -> Result<(), StorageError> {
@@ -285,7 +285,7 @@ impl Store {
         Leaves::decode(head, stored.as_deref())
     }
 
-    /// Adds the deletion of the dirty marks of `wanted`, up to generation `ended`.
+    /// Adds the deletion of the dirty marks of `segments`, up to `ended_generation`.
     fn delete_marks(
         &self,
         wanted: &[(Slot, SegmentMask)],

@@ -1,12 +1,12 @@
 //! The leaves of one slot's Merkle tree, and their encoding.
 //!
 //! ```text
-//! head     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | bytes of the leaves varint
+//! root     0 | slot u16 BE  =  depth u8 | keys varint | sum u64 LE | bytes of the leaves varint
 //! leaves   1 | slot u16 BE  =  2^depth × { keys varint | [sum u64 LE, if there are keys] }      unless depth is 0
 //! ```
 //! The 2^depth leaves divide the slot's prefixes evenly. The depth adapts to the number of keys, so that a
-//! leaf averages at most [`LEAF_KEYS`]. A slot with few keys has a single leaf, which is stored in its head.
-//! Head and leaves are written together and must agree; if they do not, the slot is rehashed.
+//! leaf averages at most [`LEAF_KEYS`]. A slot with few keys has a single leaf, which is stored in its root.
+//! Root and leaves are written together and must agree; if they do not, the slot is rehashed.
 
 use crate::encode::{put_varint, take_varint};
 use crate::error::StorageError;
@@ -24,7 +24,7 @@ pub(crate) const DEPTH_MAX: u8 = 18;
 
 const KIND_HEAD: u8 = 0;
 const KIND_LEAVES: u8 = 1;
-/// Length of the key of a head entry or a leaves entry.
+/// Length of the key of a root entry or a leaves entry.
 const KEY_BYTES: u64 = 3;
 
 /// The root of a slot's tree, which is kept in memory.
@@ -39,11 +39,11 @@ pub(crate) struct Head {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Leaves {
     depth: u8,
-    /// 2^depth sums.
+    /// One digest for each of the 2^depth leaves.
     sums: Vec<RangeDigest>,
 }
 
-/// The key of a slot's head in the tree family.
+/// The key of a slot's root in the tree family.
 pub(crate) fn head_key(slot: Slot) -> [u8; 3] {
     key(KIND_HEAD, slot)
 }
@@ -53,7 +53,7 @@ pub(crate) fn leaves_key(slot: Slot) -> [u8; 3] {
     key(KIND_LEAVES, slot)
 }
 
-/// The exclusive upper bound of the head keys in the tree family.
+/// The exclusive upper bound of the root keys in the tree family.
 pub(crate) const HEADS_END: &[u8] = &[KIND_HEAD + 1];
 
 fn key(kind: u8, slot: Slot) -> [u8; 3] {
@@ -61,7 +61,7 @@ fn key(kind: u8, slot: Slot) -> [u8; 3] {
     [kind, high, low]
 }
 
-/// The slot of a head's key; `None` for any other key.
+/// The slot of a root's key; `None` for any other key.
 pub(crate) fn slot_of_head(key: &[u8]) -> Option<Slot> {
     match key {
         [KIND_HEAD, high, low] => {
@@ -121,7 +121,7 @@ impl Leaves {
         Leaves { depth, sums: vec![RangeDigest::default(); 1 << depth] }
     }
 
-    /// Adds `sum` to the leaf that contains the prefix at `offset` in the slot.
+    /// Adds `digest` to the leaf that contains the prefix at `offset` in the slot.
     pub(crate) fn add(&mut self, offset: u32, sum: RangeDigest) {
         let leaf = (offset >> (DEPTH_MAX - self.depth)) as usize;
         if let Some(own) = self.sums.get_mut(leaf) {
@@ -184,7 +184,7 @@ impl Leaves {
         self.sums.iter().copied().sum()
     }
 
-    /// Returns the head for these leaves, and their encoding, which is empty if the head holds the only leaf.
+    /// Returns the root for these leaves, and their encoding, which is empty if the root holds the only leaf.
     pub(crate) fn encode(&self) -> (Head, Vec<u8>) {
         let mut out = Vec::new();
         for leaf in self.sums.iter().filter(|_| self.depth > 0) {
@@ -197,7 +197,7 @@ impl Leaves {
         (Head { sum: self.total(), depth: self.depth, leaves_bytes }, out)
     }
 
-    /// Decodes the stored leaves `bytes`, which must match `head`.
+    /// Decodes the stored leaves `bytes`, which must match `root`.
     pub(crate) fn decode(head: Head, bytes: Option<&[u8]>) -> Result<Leaves, StorageError> {
         if head.depth == 0 {
             return Ok(Leaves { depth: 0, sums: vec![head.sum] });

@@ -31,7 +31,8 @@ pub(crate) type SegmentMask = u16;
 
 const SEGMENT_INDEX_BITS: u32 = 4;
 
-/// The marked segments of every slot. A word holds the masks of [`SLOTS_PER_WORD`] slots, the lowest slot in the lowest bits.
+/// The marked segments of every slot. A word holds the masks of [`SLOTS_PER_WORD`] slots, the lowest slot in
+/// the lowest bits.
 type Bitmap = Box<[AtomicU64]>;
 
 const SLOTS_PER_WORD: Slot = 4;
@@ -44,7 +45,7 @@ fn word_of(slot: Slot) -> (usize, u32) {
 fn mask_of(bitmap: &Bitmap, slot: Slot) -> SegmentMask {
     let (index, shift) = word_of(slot);
     let word = bitmap.get(index).map_or(0, |word| word.load(Ordering::Acquire));
-    SegmentMask::try_from(word >> shift & u64::from(SegmentMask::MAX)).expect("the other masks were cleared")
+    SegmentMask::try_from(word >> shift & u64::from(SegmentMask::MAX)).expect("masked to 16 bits")
 }
 
 /// The dirty segments, and the in-flight commits that may mark more.

@@ -14,20 +14,20 @@ use gyre_storage::{
     UnixMillis, Version,
 };
 
-/// Generates one test per engine for each claim, which is a function that takes a [`Disk`].
+/// Generates one test per engine for each of the named functions, which take a [`Disk`].
 #[allow(unused_macros, reason = "each test binary uses only some helpers")]
 macro_rules! contract {
-    ($($claim:ident),* $(,)?) => {
+    ($($test:ident),* $(,)?) => {
         mod memory {
-            $(#[test] fn $claim() { super::$claim(&super::Disk::memory()); })*
+            $(#[test] fn $test() { super::$test(&super::Disk::memory()); })*
         }
         #[cfg(feature = "rocksdb")]
         mod rocks {
-            $(#[test] fn $claim() { super::$claim(&super::Disk::rocks()); })*
+            $(#[test] fn $test() { super::$test(&super::Disk::rocks()); })*
         }
         #[cfg(feature = "rocksdb")]
-        mod rocks_with_its_own_memtable {
-            $(#[test] fn $claim() { super::$claim(&super::Disk::rocks_with(gyre_storage::Memtable::SkipList)); })*
+        mod rocks_with_skip_list {
+            $(#[test] fn $test() { super::$test(&super::Disk::rocks_with(gyre_storage::Memtable::SkipList)); })*
         }
     };
 }

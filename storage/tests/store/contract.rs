@@ -270,7 +270,7 @@ fn a_scan_of_a_slot_returns_only_its_keys(disk: &Disk) {
 fn key_counts_exclude_deleted_and_expired_keys(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[set(b"live", 1, b"v"), set(b"deleted", 1, b"v"), delete(b"deleted", 2)]);
-    commit(&store, &[expiring(b"expired", 1, b"v", 1_000), expiring(b"lasting", 1, b"v", 1_001)]);
+    commit(&store, &[expiring(b"expired", 1, b"v", 1_000), expiring(b"unexpired", 1, b"v", 1_001)]);
     commit(&store, &[counter(b"counter", 1, 1, Version::ZERO, 0)]);
     assert_eq!(live_keys(&store, 0, NOW), 3);
     assert_eq!(all_keys(&store, 10).len(), 5, "a scan also returns deleted and expired keys");
@@ -337,7 +337,7 @@ fn metadata_records_are_separate_from_rows(disk: &Disk) {
     assert_eq!(store.meta_get("topology").unwrap(), None);
     store.meta_put("topology", b"one").unwrap();
     store.meta_put("topology", b"two").unwrap();
-    store.meta_put("storage.format", b"a user's document").unwrap();
+    store.meta_put("storage.format", b"a caller's record").unwrap();
     drop(store);
     let store = disk.open();
     assert_eq!(store.meta_get("topology").unwrap().as_deref(), Some(&b"two"[..]));

@@ -19,6 +19,7 @@ fn fixture() -> PathBuf {
 /// An element patch that adds the member `a` to a set.
 const MEMBER: &[u8] = b"\x02sixteen bytes at\x03\x01a";
 
+/// The rows that the fixture holds in SST files. Their keys and values must match its bytes.
 fn rows_in_files() -> Vec<Row<'static>> {
     vec![
         set(b"plain", 5, b"value"),

@@ -448,7 +448,7 @@ fn follows_the_model(disk: &Disk, script: &[Action]) {
                 for stat in store.hint_stats() {
                     let of_target = hints.iter().filter(|((target, _), _)| *target == stat.target);
                     let oldest = of_target.map(|(_, missed)| *missed).min();
-                    assert_eq!(Some(stat.oldest), oldest, "exact after a pass");
+                    assert_eq!(Some(stat.oldest), oldest, "the oldest timestamp is exact after a pass");
                 }
             }
         }

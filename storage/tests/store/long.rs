@@ -1,5 +1,5 @@
-//! Tests of long strings, which are stored in parts. The split is invisible to readers, in any order of
-//! arrival and if parts are lost.
+//! Tests of long strings, which are stored in parts. Readers never observe the split, whatever the order in
+//! which rows arrive, and even if a crash loses parts.
 
 use crate::common::{Disk, commit, contract, delete, expiring, live_keys, read, set};
 use gyre_storage::{
@@ -40,7 +40,7 @@ fn long_strings_are_read_like_short_ones(disk: &Disk) {
     for (hlc, bytes) in (1..).zip([PART_BYTES, PART_BYTES + 1, 2 * PART_BYTES, 5 * PART_BYTES / 2]) {
         let value = long(hlc, bytes);
         let key = [b'k', hlc as u8];
-        commit(&store, &[set(&key, hlc, &value), set(&[key[0], key[1], 0], hlc, b"neighbour")]);
+        commit(&store, &[set(&key, hlc, &value), set(&[key[0], key[1], 0], hlc, b"neighbor")]);
         assert!(has_value(&store, &key, &value), "{bytes} bytes");
         let versions = store.read_versions(KeyRef::new(0, &key)).unwrap();
         assert_eq!(versions.digest(), read(&store, &key).digest());

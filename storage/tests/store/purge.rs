@@ -252,7 +252,7 @@ fn only_superseded_sibling_cells_are_purged(disk: &Disk) {
     commit(&store, &[siblings(3, ms(4), Version::ZERO, &seen, &[(ms(4), None)])]);
     let before = (read(&store, b"k"), digest(&store));
     raise(&store, &[b"k"], watermark(2, 2, 2));
-    assert_eq!(purge(&store, b"k").rows, 1, "only rows up to the GC watermark");
+    assert_eq!(purge(&store, b"k").rows, 1, "only rows up to the GC watermark are purged");
     raise(&store, &[b"k"], watermark(9, 9, 9));
     let step = purge(&store, b"k");
     assert_eq!((step.keys, step.rows), (0, 1));
@@ -358,7 +358,7 @@ fn a_step_continues_across_slots_until_its_key_limit(disk: &Disk) {
 }
 
 fn a_crash_restores_all_purged_rows_of_a_key_or_none(disk: &Disk) {
-    #[allow(irrefutable_let_patterns, reason = "there may be one engine only")]
+    #[allow(irrefutable_let_patterns, reason = "without the rocksdb feature, Disk has one variant")]
     let Disk::Memory(memory) = disk else { return };
     let store = disk.open();
     for key in [b"a", b"b"] {

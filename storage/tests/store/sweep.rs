@@ -82,20 +82,20 @@ fn an_expired_collection_is_reported_until_it_is_deleted(disk: &Disk) {
         patch.expire(at.map(UnixMillis));
         commit(&store, &[Row { cell: Cell::Patch, ..set(key, hlc, &patch.into_bytes()) }]);
     };
-    write_collection(b"over", 5, Some(1_000));
-    write_collection(b"stays", 6, Some(1_001));
-    write_collection(b"prolonged", 7, Some(900));
-    write_collection(b"prolonged", 8, None);
+    write_collection(b"expired", 5, Some(1_000));
+    write_collection(b"unexpired", 6, Some(1_001));
+    write_collection(b"extended", 7, Some(900));
+    write_collection(b"extended", 8, None);
     for _ in 0..2 {
         let step = sweep(&store);
-        assert_eq!((step.expired, step.swept), (vec![(0, b"over".to_vec())], 0));
-        assert!(read(&store, b"over").elements().is_some());
+        assert_eq!((step.expired, step.swept), (vec![(0, b"expired".to_vec())], 0));
+        assert!(read(&store, b"expired").elements().is_some());
     }
-    commit(&store, &[delete(b"over", 9)]);
+    commit(&store, &[delete(b"expired", 9)]);
     assert_eq!(sweep(&store).expired, []);
     assert_eq!(sweep(&store), SweepStep::default(), "no due entries remain");
     let exists = |key| read(&store, key).view(UnixMillis(1_000)).is_some();
-    assert!(exists(b"stays") && exists(b"prolonged"));
+    assert!(exists(b"unexpired") && exists(b"extended"));
 }
 
 fn a_pass_resumes_where_it_stopped(disk: &Disk) {
@@ -123,10 +123,10 @@ fn a_pass_resumes_where_it_stopped(disk: &Disk) {
 fn sweeping_a_superseded_row_only_deletes_its_index_entry(disk: &Disk) {
     let store = disk.open();
     commit(&store, &[expiring(b"set", 5, b"old", 900), expiring(b"deleted", 5, b"old", 900)]);
-    commit(&store, &[expiring(b"prolonged", 5, b"old", 900)]);
+    commit(&store, &[expiring(b"extended", 5, b"old", 900)]);
     commit(
         &store,
-        &[set(b"set", 6, b"new"), delete(b"deleted", 6), expiring(b"prolonged", 6, b"new", 5_000)],
+        &[set(b"set", 6, b"new"), delete(b"deleted", 6), expiring(b"extended", 6, b"new", 5_000)],
     );
     let before = state(&store);
     let step = sweep(&store);
@@ -137,7 +137,7 @@ fn sweeping_a_superseded_row_only_deletes_its_index_entry(disk: &Disk) {
         1,
         "only the entry of the unexpired row remains"
     );
-    assert_eq!(read(&store, b"prolonged").expiry(NOW), Some(UnixMillis(5_000)));
+    assert_eq!(read(&store, b"extended").expiry(NOW), Some(UnixMillis(5_000)));
 }
 
 fn a_redelivered_row_is_swept_again(disk: &Disk) {
@@ -346,7 +346,7 @@ fn a_swept_fallback_row_can_be_deleted(disk: &Disk) {
 }
 
 fn a_poisoned_store_sweeps_nothing(disk: &Disk) {
-    #[allow(irrefutable_let_patterns, reason = "there may be one engine only")]
+    #[allow(irrefutable_let_patterns, reason = "without the rocksdb feature, Disk has one variant")]
     let Disk::Memory(memory) = disk else { return };
     let store = disk.open();
     commit(&store, &[expiring(b"k", 5, b"v", 900)]);

@@ -1,8 +1,8 @@
-//! List-append transactions by MULTI and by Lua, checked for strict serializability.
+//! List-append transactions, run with MULTI or as Lua scripts, and checked for strict serializability.
 //!
-//! Follows Elle (Kingsbury and Alvaro, 2020): elements are unique, so a list reveals the order of its versions and
-//! the writer of each. Unlike Elle, the checker takes the version order from the final read alone, and reports one
-//! cycle per key group without classifying it.
+//! Follows Elle (Kingsbury and Alvaro, 2020): elements are unique, so a list reveals the order of its
+//! versions and the writer of each. Unlike Elle, the checker takes the version order from the final read
+//! alone, and reports one cycle per key group without classifying it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -246,7 +246,7 @@ mod tests {
             ok(3, 4, "x=1 y=2"),
             failed(Failure::Rejected, "x+4"),
             failed(Failure::Unknown, "x+5 y+6"),
-            // Takes effect long after its client stopped waiting.
+            // This transaction takes effect long after its client stopped waiting.
             failed(Failure::Unknown, "x+7 y+8"),
         ];
         assert_eq!(check(history, "x=137 y=28"), []);

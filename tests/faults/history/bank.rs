@@ -1,4 +1,5 @@
-//! Bank transfers by Lua and by WATCH. Accounts start at 0 and may be overdrawn, so their total must remain 0.
+//! Bank transfers, run as Lua scripts or as transactions with WATCH. Accounts start at 0 and may be
+//! overdrawn, so their total must remain 0.
 
 use super::session::{Outcome, Session, integer};
 use super::workload::{Anomaly, Operation, Violation, Workload};

@@ -1,8 +1,9 @@
 //! Black-box history checks in the style of Jepsen.
 //!
-//! Clients at every node run the [`append`], [`bank`] and [`counter`] workloads while a seeded schedule injects
-//! faults. The [`recorder`] stores each operation's invocation time, completion time and outcome, and each
-//! workload then checks its history. The seed fixes the schedule, but not the interleaving of operations.
+//! Clients at every node run the [`append`], [`bank`] and [`counter`] workloads while a seeded schedule
+//! injects faults. The [`recorder`] stores each operation's invocation time, completion time and outcome, and
+//! each workload then checks its history. The seed fixes the schedule, but not the interleaving of
+//! operations.
 
 mod append;
 mod bank;
@@ -25,7 +26,7 @@ use Fault::{Freeze, Kill, KillAll, Partition, Restart};
 use recorder::Recorder;
 use workload::Anomaly;
 
-/// How long clients use the complete cluster before and after each fault.
+/// How long clients use the healthy cluster before and after each fault.
 const PAUSE: Duration = Duration::from_millis(700);
 /// How long clients run at full speed before each fault.
 const BURST: Duration = Duration::from_millis(200);
@@ -50,9 +51,11 @@ struct Scenario {
     nodes: usize,
     /// The arguments of `CONSISTENCY`, or `None` for the server's default.
     level: Option<&'static str>,
-    /// Faults and their durations in milliseconds. Each round injects all of them, one at a time, in random order.
+    /// Faults and their durations in milliseconds. Each round injects all of them, one at a time, in random
+    /// order.
     faults: &'static [(Fault, u64)],
-    /// Anomalies that `docs/consistency.md` permits in this scenario. They are reported, but do not fail the test.
+    /// Anomalies that `docs/consistency.md` permits in this scenario. They are reported, but do not fail the
+    /// test.
     permitted: &'static [Anomaly],
 }
 
@@ -154,7 +157,8 @@ fn inject(fault: Fault, order: &[usize], cluster: &mut Cluster, network: Option<
         Restart => assert!(cluster.nodes[victim].terminate().success()),
         Freeze => cluster.nodes[victim].freeze(),
         KillAll => {
-            // `kill` waits for the process to exit. Freezing first keeps the other nodes from reacting meanwhile.
+            // `kill` waits for the process to exit. Freezing first keeps the other nodes from reacting
+            // meanwhile.
             cluster.nodes.iter().for_each(Node::freeze);
             cluster.nodes.iter_mut().for_each(Node::kill);
             for node in &order[1..] {

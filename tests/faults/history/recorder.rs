@@ -11,11 +11,13 @@ use super::workload::{Anomaly, Operation, Violation, Workload, anomalies};
 use crate::rng::Rng;
 use crate::support::eventually;
 
-/// Key groups in use at a time, each by one client per node. Transactions on one group conflict, so it takes several
-/// groups to have commits in different phases when a fault occurs.
+/// The number of lanes. A lane consists of one client per node, and works on one key group (see [`Workload`])
+/// at a time. Transactions on one group conflict, so it takes several groups to have commits in different
+/// phases when a fault occurs.
 const LANES: usize = 4;
-/// Acknowledged operations after which a lane moves to a new key group. This bounds the size of the lists and
-/// the checkers' quadratic cost, and keeps the clients on a group for as long as a fault blocks its keys.
+/// The number of acknowledged operations after which a lane moves to a new key group. This bounds the size of
+/// the lists and the checkers' quadratic cost, and keeps the clients on a group for as long as a fault blocks
+/// its keys.
 const GROUP_OPERATIONS: i64 = 400;
 /// The longest pause between two operations of a client, which keeps a small machine from being overloaded.
 const THINK_MS_MAX: u64 = 60;
@@ -64,7 +66,8 @@ impl Recorder<'_> {
         report
     }
 
-    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` counts per lane.
+    /// Returns the operations of one client, each with the prefix of its key group. `acknowledged` counts per
+    /// lane.
     fn client<W: Workload>(
         &self,
         workload: &W,

@@ -36,7 +36,7 @@ impl Session {
         self.call(command.split(' '))
     }
 
-    /// Runs a command that cannot write, so that any failure is [`Failure::Rejected`].
+    /// Runs a command that cannot write by itself, so that any failure is [`Failure::Rejected`].
     pub(super) fn run_without_effect(&mut self, command: &str) -> Outcome<Reply> {
         self.run(command)
             .map_err(|(Failure::Rejected(error) | Failure::Unknown(error))| Failure::Rejected(error))

@@ -22,7 +22,8 @@ pub(super) trait Workload: Sync {
     /// The name under which the report counts `input`.
     fn label(input: &Self::Input) -> &'static str;
     fn execute(session: &mut Session, prefix: &str, input: &Self::Input) -> Outcome<Self::Output>;
-    /// Checks one group. The last operation is an acknowledged final read, invoked after all others completed.
+    /// Checks one group. The last operation is an acknowledged final read, invoked after all others
+    /// completed.
     fn check(history: &[Operation<Self::Input, Self::Output>]) -> Vec<Violation>;
 }
 

@@ -1,5 +1,5 @@
 //! Checks client-side caching (`CLIENT TRACKING`): under any fault, no cache entry stays stale for longer
-//! than the bound, except while the client's own node is paused.
+//! than `tracking-staleness-ms`, except while the client's own node is paused.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::history::{Action, Key, KeyKind, Operation};
 use crate::queue::Micros;
 use crate::world::World;
 
-/// All clients of a node are modeled as one reader.
+/// All clients of a node are modeled as one tracking client.
 const READER: TrackingClientId = TrackingClientId(1);
 
 /// The client-side cache entries, by node and key.

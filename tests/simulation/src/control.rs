@@ -29,7 +29,7 @@ use crate::queue::{MS, Micros};
 pub(crate) const CONTROL_WORKER: usize = 0;
 /// The maximum duration of a background job on a healthy disk.
 const JOB_TIME_MAX: Micros = 3 * MS;
-/// The default request timeout, which is half of [`gyre_cluster::hints::SETTLE_DEFAULT`].
+/// The server's default request timeout. A fallback waits twice this long before it replays its rows.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Marks the tags of hint replays. The lower bits hold the node's index, then a sequence number.
@@ -72,7 +72,7 @@ impl SimControlPlane {
             seeds: Vec::new(),
             bootstrap: None,
         };
-        // A failing disk is detected soon enough without these effects.
+        // The initial effects are discarded. A failing disk is detected soon enough without them.
         let mut effects = Vec::new();
         let core = Control::new(options, Arc::clone(store), Arc::clone(clock), context, &mut effects);
         SimControlPlane {
@@ -204,7 +204,7 @@ impl Node {
         }
     }
 
-    /// Installs a plan that the owners have decided.
+    /// Installs a ring plan that the ring's owners have decided by Paxos.
     fn install_plan(&mut self, env: &mut Env, plan: Plan) {
         let Some(process) = &self.process else { return };
         if plan > process.topology.plan {
@@ -218,14 +218,15 @@ impl Node {
         let document;
         let mut message = Message::decode(bytes).expect("the control plane encodes valid messages");
         if let Message::Topology { .. } = message {
-            // Under a planted bug, the control plane holds a different topology.
+            // Send the process's own topology, because a planted bug may have altered the control plane's
+            // copy.
             document = topology.encode();
             message = Message::Topology { bytes: &document };
         }
         if let Message::Changes { changes, .. } = &mut message
             && let Some(known) = &mut changes.changes
         {
-            // `repaired` is nonempty only under a planted bug.
+            // Planted bug: omit the invalidations of repaired keys. Without the bug, the set is empty.
             known.retain(|change| !repaired.contains(&KeyRef::new(change.db, &change.key).hash64()));
         }
         let at = WorkerAddress { node: self.index, worker: CONTROL_WORKER };

@@ -72,12 +72,12 @@ pub(crate) struct Env {
     pub(crate) grace: Option<Micros>,
     /// The slots that have keys.
     pub(crate) slots: Vec<Slot>,
-    /// For each slot, the highest GC watermark up to which some replica hides dead rows.
+    /// For each slot, the highest GC watermark up to which some replica hides deleted and expired rows.
     gc_watermark: BTreeMap<Slot, Hlc>,
     pub(crate) purged: u64,
     /// The settings of all nodes.
     pub(crate) settings: ControlSettings,
-    /// Rows swept.
+    /// Rows removed by the expiry sweeper.
     pub(crate) swept: u64,
     /// The anti-entropy interval, or `None` while anti-entropy is disabled.
     pub(crate) repair_interval: Option<Micros>,
@@ -148,13 +148,13 @@ impl Env {
         self.has_conflicting_plans |= known != plan;
     }
 
-    /// Records that a replica hides dead rows up to the GC watermark `clock`.
+    /// Records that a replica hides deleted and expired rows up to the GC watermark `clock`.
     pub(crate) fn raise_gc_watermark(&mut self, slot: Slot, clock: Hlc) {
         let gc_watermark = self.gc_watermark.entry(slot).or_default();
         *gc_watermark = clock.max(*gc_watermark);
     }
 
-    /// The highest GC watermark up to which some replica of `slot` hides dead rows.
+    /// The highest GC watermark up to which some replica of `slot` hides deleted and expired rows.
     pub(crate) fn gc_watermark(&self, slot: Slot) -> Hlc {
         self.gc_watermark.get(&slot).copied().unwrap_or_default()
     }

@@ -1,4 +1,5 @@
-//! The events of the discrete-event simulation, and the node that each one targets.
+//! The events of the discrete-event simulation, and the node that each one targets. The *owner* of a link is
+//! the worker that opened it.
 
 use gyre_cluster::control::StorageJob;
 use gyre_cluster::coordinator::{OpId, Tag, Ticket};
@@ -49,9 +50,9 @@ pub(crate) enum WorkerEvent {
     Tick { at: u64 },
     /// A record was read from the disk.
     Record { ticket: Ticket, key: KeyBuf },
-    /// A page was scanned.
+    /// A page of keys was scanned.
     Page { ticket: Ticket, range: ScanRange },
-    /// A page was counted.
+    /// The keys of some slots were counted.
     Count { ticket: Ticket, slots: SlotSet },
     /// A flush version was persisted.
     FlushVersion { ticket: Ticket, databases: Databases, version: Version },
@@ -68,7 +69,8 @@ pub(crate) enum NodeEvent {
     Compact,
     /// The control plane's timer is due.
     Control { at: u64 },
-    /// All rows that the workers accepted before they fenced off earlier epochs are on disk.
+    /// All rows that the workers accepted before they began to reject requests from earlier ring epochs are
+    /// on disk.
     Fenced { epoch: u64 },
     /// A background job of the control plane has completed, after the given duration.
     Job { job: Box<StorageJob>, duration: Micros },

@@ -387,8 +387,8 @@ impl World {
         2 * wrong < self.plan.nodes
     }
 
-    /// Whether `node` may lose its disk. At most one replica of a key may do so, so only one node ever does,
-    /// and the other replicas must form a majority.
+    /// Whether `node` may lose its disk. At most one replica of a key may lose its data, so all disk losses
+    /// of a run hit the same node. The other replicas must form a majority.
     fn may_lose_disk(&self, node: usize) -> bool {
         let is_first = self.disks_lost.iter().all(|other| *other == node);
         is_first && self.plan.nodes.min(self.plan.replication) >= 3 && self.may_lose_rows(node)

@@ -20,7 +20,8 @@ const DURATION: std::ops::Range<Micros> = 500 * MS..12 * SECOND;
 const GAP: std::ops::Range<Micros> = 4 * SECOND..8 * SECOND;
 /// The deadline for detecting a freeze. After it, operations that another node can serve must succeed.
 const DETECTION_TIME_MAX: Micros = SECOND;
-/// The deadline for a partitioned node to reconnect. Before it, the node may already receive requests as a primary.
+/// The deadline for a partitioned node to reconnect. Before it, the node may already receive requests as a
+/// primary.
 const RECONNECT_TIME_MAX: Micros = 3 * SECOND;
 
 /// A period in which a node or link was unresponsive.

@@ -14,7 +14,7 @@ use crate::report::SimulationReport;
 use crate::runner::SeedFailure;
 use crate::world::World;
 
-/// When the new nodes are ordered to join.
+/// When the operator requests that the new nodes join.
 const JOIN_AT: Micros = 20 * SECOND;
 /// The duration of the partition.
 const SPLIT_FOR: Micros = 60 * SECOND;
@@ -28,7 +28,7 @@ pub struct GrowReport {
     pub run: SimulationReport,
     /// How many nodes there were before, and how many joined.
     pub nodes: (usize, usize),
-    /// Seconds from the join order until all nodes use the new ring, including the partition.
+    /// Seconds from the join request until all nodes use the new ring, including the partition.
     pub seconds: u64,
     /// The mean traffic per node for the transition: Paxos messages, and bytes of topology documents.
     pub paxos_messages: f64,

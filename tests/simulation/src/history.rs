@@ -1,4 +1,5 @@
-//! The complete history of client operations and their outcomes, indexed by tag.
+//! The complete history of client operations and their outcomes, indexed by tag (an operation's unique
+//! number).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -134,7 +135,7 @@ impl Action {
         matches!(self, Action::Get | Action::GetSiblings)
     }
 
-    /// Whether it is a read-modify-write.
+    /// Whether the action is a read-modify-write.
     pub(crate) fn is_rmw(self) -> bool {
         !self.is_read() && !matches!(self, Action::Set { .. } | Action::Delete)
     }

@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Scans database `db` in small pages, each through a random node, and returns the key names. The
-    /// replicas have converged, so no key is uncertain.
+    /// replicas have converged, so they agree on which keys are live.
     fn scan(&mut self, db: u8) -> Result<Vec<String>, String> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
@@ -90,8 +90,8 @@ impl World {
         Ok(counts.get(usize::from(db)).map_or(0, |count| count.keys as usize))
     }
 
-    /// Runs `call`, which must use the tag [`KEYSPACE_TAG`], on a random worker of a random node, and returns the
-    /// outcome.
+    /// Runs `call`, which must use the tag [`KEYSPACE_TAG`], on a random worker of a random node, and returns
+    /// the outcome.
     fn run_on_random_worker(
         &mut self,
         call: impl FnOnce(&mut Coordinator, &mut SimShell<'_>, Now),

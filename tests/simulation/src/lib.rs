@@ -5,7 +5,8 @@
 //!
 //! [`run_seed`] runs one seed. A plan derives the run's parameters from the seed. A world consists of nodes,
 //! each with a disk, a clock and possibly a running process. All events go through one queue, and the same
-//! seed produces the same events.
+//! seed produces the same events. Each operation has a unique number, its *tag*, which it embeds in the
+//! values that it writes. A *planted bug* ([`Mutation`]) is a deliberate defect that tests the checkers.
 
 #![expect(
     clippy::indexing_slicing,

@@ -60,7 +60,7 @@ impl Node {
         match event {
             NodeEvent::Sync => {
                 if let Some(process) = &self.process {
-                    // A failure poisons the store, which the world detects.
+                    // After a failed sync the store rejects all writes, which the simulation detects later.
                     let _ = process.store.sync();
                 }
                 self.schedule_sync(env);

@@ -12,7 +12,7 @@ use gyre_simulation::{
 };
 
 const USAGE: &str = "usage: simulate [--seeds COUNT] [--from SEED] [--seed SEED] [--nodes 1-1000] [--hours HOURS] [--threads COUNT] \
-                     [--mutation NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--copies] [--transactions]";
+                     [--mutation NAME] [--trace FROM-TO] [--keep-going] [--split] [--freeze] [--crash] [--grow] [--purge] [--ring] [--client-caching] [--transactions]";
 /// The number of seeds between two progress lines.
 const PROGRESS_INTERVAL: u64 = 50;
 
@@ -120,7 +120,7 @@ fn parse(args: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--grow" => scenario = Some(Scenario::Grow),
             "--purge" => has_tombstone_gc = true,
             "--ring" => has_ring_changes = true,
-            "--copies" => has_client_caching = true,
+            "--client-caching" => has_client_caching = true,
             "--transactions" => has_transactions = true,
             "--keep-going" => keep_going = true,
             "--seeds" | "--from" | "--seed" | "--nodes" | "--hours" | "--threads" | "--mutation"

@@ -129,8 +129,8 @@ impl Node {
         true
     }
 
-    /// Passes the topology document to the control plane. Under a planted bug, it lists every down node as
-    /// expired.
+    /// Passes the topology document to the control plane. Under a planted bug, the document lists every down
+    /// node as expired.
     pub(crate) fn publish_topology(&mut self, env: &mut Env) {
         let Some(process) = &self.process else { return };
         let (mut topology, ring) = (process.topology.clone(), Arc::clone(&process.rings.joint));
@@ -143,7 +143,8 @@ impl Node {
         self.control(env, ControlInput::Topology { topology: Box::new(topology), ring });
     }
 
-    /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's document when a peer goes down or returns.
+    /// Under [`Mutation::WatermarkNotAgreed`], updates the control plane's document when a peer goes down or
+    /// returns.
     pub(crate) fn distort_topology(&mut self, env: &mut Env) {
         if env.mutation == Some(Mutation::WatermarkNotAgreed) {
             self.publish_topology(env);
@@ -233,8 +234,7 @@ impl World {
         Err(format!("node {node} expired although it was down for only {} s", downtime / SECOND))
     }
 
-    /// Records the start of an absence when a process stops, or its end when the node
-    /// has a link again.
+    /// Records the start of an outage when a process stops, or its end when the node has a link again.
     pub(crate) fn note_absence(&mut self, node: usize, is_down: bool) {
         let now = self.env.queue.now();
         match &mut self.absences[node] {

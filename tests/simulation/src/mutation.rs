@@ -1,4 +1,4 @@
-//! Planted bugs, each of which the checkers must detect.
+//! Planted bugs (mutations, as in mutation testing), each of which the checkers must detect.
 //!
 //! All of them are injected in the shell around the production cores: it acknowledges too early, reads from
 //! an old snapshot, requests a lower consistency level than the client did, and so on. The cores therefore
@@ -33,7 +33,7 @@ pub enum Mutation {
     HintDroppedEarly,
     /// A node assigns timestamps from its own wall clock, regardless of its peers' clocks.
     OwnClockTrusted,
-    /// A starting process does not resume from its durable clock mark.
+    /// A starting process does not resume from its clock mark, the persisted upper bound of its clock.
     ClockMarkForgotten,
     /// The expiry sweeper deletes expired keys by creating new tombstones with its own versions.
     SweepAssignsVersions,
@@ -65,7 +65,8 @@ pub enum Mutation {
     CasConflictIgnored,
     /// The primary of a read-modify-write stores its row before any other replica has accepted it.
     PrimaryFirst,
-    /// A blind write is not notified when a read-modify-write with a later version may have missed it.
+    /// A replica does not register its read-modify-writes, so the coordinator of a blind write never learns
+    /// that one with a later version may have missed the write.
     RmwUnmarked,
     /// After a primary failover, replicas still accept the former primary's write.
     OldPrimaryAccepted,
@@ -74,7 +75,8 @@ pub enum Mutation {
     FailoverRunsTwice,
     /// Key locks provide no mutual exclusion.
     KeysUnlocked,
-    /// During a ring transition, requests go only to the old owners.
+    /// During a ring transition, requests go only to the old owners, instead of to both the old and the new
+    /// ones.
     BridgeIgnored,
     /// Writes delivered by a repair or a hint do not invalidate client-side cache entries.
     RepairSkipsInvalidation,
@@ -90,7 +92,7 @@ pub enum Mutation {
     IntentLostInCrash,
     /// A participant drops its intent when it considers the coordinator failed.
     IntentDropped,
-    /// A coordinator waits for a majority that a rejection has made impossible.
+    /// A coordinator keeps waiting for a majority after a participant's rejection has made one impossible.
     RejectionIgnored,
     /// The keys of a failed coordinator stay blocked for five seconds.
     RecoveryDelayed,

@@ -188,8 +188,9 @@ impl Network {
             return false;
         }
         self.sent.count(message);
-        // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one. A rejected
-        // compare-and-set is a promise that the row was not stored, which a second copy would break.
+        // Requests that are not idempotent rely on TCP's at-most-once delivery; no node ever retransmits one.
+        // Rejecting a compare-and-set guarantees that its row was not stored, and a duplicate could violate
+        // that.
         let may_duplicate = match message {
             Message::Paxos { step, .. } => matches!(step, PaxosRequest::Decide(_)),
             Message::Rmw { .. } | Message::Cas { .. } => false,
@@ -291,7 +292,8 @@ impl Network {
         delay.min(DELAY_MAX)
     }
 
-    /// Returns an arriving packet if it can be delivered. A packet that meets a block is queued.
+    /// Returns an arriving packet if it can be delivered. If its direction is blocked or its link is frozen,
+    /// the packet is queued.
     pub(crate) fn try_deliver(
         &mut self,
         queue: &mut Queue<Event>,
@@ -310,7 +312,7 @@ impl Network {
         None
     }
 
-    /// The owner's liveness state for the peer of a link.
+    /// The stall detector that the owner of a link keeps for its peer.
     pub(crate) fn liveness(&mut self, link: LinkIndex) -> &mut StallDetector {
         &mut self.links[link.0 as usize].liveness
     }

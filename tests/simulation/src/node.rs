@@ -52,7 +52,8 @@ pub(crate) struct Node {
     pub(crate) disk: MemoryDisk,
     pub(crate) clock: WallClock,
     pub(crate) options: StoreOptions,
-    /// The number of starts and stops so far.
+    /// The number of starts and stops so far. Events carry it, so that those of an earlier process can be
+    /// ignored.
     pub(crate) boot: u32,
     /// Its latest incarnation, as the other nodes know it from the topology document.
     pub(crate) incarnation: u64,
@@ -60,7 +61,7 @@ pub(crate) struct Node {
     /// The end of the [startup delay](Store::startup_delay) of a process that is about to start.
     starts_at: Option<Micros>,
     pub(crate) is_paused: bool,
-    /// Whether the world has detected that the store is poisoned.
+    /// Whether the simulation has detected that the store has failed.
     pub(crate) is_failure_detected: bool,
     /// The events that arrived while the node was paused.
     pub(crate) backlog: Vec<Event>,
@@ -92,7 +93,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// The current writer ID for list pushes.
+    /// The ID that keeps the list elements that this process pushes distinct from those of other processes.
     pub(crate) fn writer_id(&self) -> u64 {
         self.writer_id.load(Ordering::Relaxed)
     }
@@ -163,7 +164,8 @@ impl Node {
         self.process.is_some() && !self.is_paused
     }
 
-    /// Whether the start is postponed by the [startup delay](Store::startup_delay). It is then scheduled again.
+    /// Reschedules the start if the [startup delay](Store::startup_delay) has not elapsed. Returns whether it
+    /// did.
     fn is_delayed(&mut self, env: &mut Env, store: &Store) -> bool {
         let now = env.queue.now();
         if self.starts_at.is_none() && env.mutation != Some(Mutation::ClockMarkForgotten) {

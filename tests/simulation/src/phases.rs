@@ -1,4 +1,5 @@
-//! The phases of a run: fault injection, healing, and the final checks.
+//! The phases of a run: fault injection, healing, and the final checks. Invariants are numbered as in
+//! `docs/simulation.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +26,8 @@ use crate::world::World;
 /// The number of operations from a key's history that are printed with a violation.
 const HISTORY_LINES: usize = 30;
 
-/// Peers accept a clock that was an hour ahead once that hour has passed.
+/// The deadline for the cluster to recover. Peers accept a clock that was an hour ahead only once that hour
+/// has passed.
 const RECOVERY_TIME_MAX: Micros = 2 * HOUR;
 /// The deadline for replaying all hints. The backoff for a target that has failed often is one minute.
 const HINTS_TIME_MAX: Micros = 5 * 60 * SECOND;
@@ -109,7 +111,8 @@ impl World {
             )?;
             self.report.keys_handed_off += checked_keys as u64;
             if self.plan.network_conditions.duplicates_per_mille == 0 {
-                // A repair message that is duplicated and arrives late carries no hint.
+                // Skipped with duplicates: a late duplicate of a repair message leaves a row without a hint
+                // on a fallback.
                 self.env.handoff.check_fallback_rows_deleted(&self.nodes, &self.ring)?;
             }
         }
@@ -402,8 +405,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a node's incrementally maintained key count matches a full scan, after uncertain counts
-    /// are recomputed.
+    /// Checks that a node's incrementally maintained key count matches a full scan, after any pending recount
+    /// has finished.
     fn check_count(&self, node: &Node, entries: &[(u8, Vec<u8>, Record)]) -> Result<(), String> {
         let now = UnixMillis(true_time_ms(self.env.queue.now()));
         let (live, counts) = node
@@ -437,7 +440,7 @@ impl World {
             let scanned = scanned.remove(&key.name[..]).cloned().unwrap_or_default();
             let scanned = scanned.apply_flush_version(node.with_store(|store| store.flush_version(key.db)));
             let read = node.stored_record(key.key_ref());
-            // Dead rows below the GC watermark may still be on disk, but reads hide them.
+            // Deleted and expired rows below the GC watermark may still be on disk, but reads hide them.
             let gc_watermark = self.env.gc_watermark(key.key_ref().slot());
             let alive = |record: &Record| normalize(&record.apply_gc_watermark(gc_watermark), key.key_ref());
             if alive(&read) != alive(&scanned) {

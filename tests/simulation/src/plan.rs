@@ -106,7 +106,7 @@ pub(crate) struct RunPlan {
 /// replica of every key in them.
 const SIZES: [usize; 12] = [1, 2, 3, 3, 3, 4, 5, 5, 6, 8, 12, 20];
 
-/// A collection with more elements, deleted ones included, is large.
+/// Stores treat a collection as large if it has more elements than this, deleted ones included.
 const LARGE_ELEMENTS: usize = 3;
 
 /// In larger clusters, idle workers do not check their links.
@@ -119,9 +119,9 @@ const MULTI_DAY_NODES_MIN: usize = 3;
 /// the run, several would always overlap, and most operations would just be rejected.
 const FAULT_DURATION_MAX: Micros = 4 * HOUR;
 
-/// The number of keys in a sparse plan, which rarely touches most of them.
+/// The number of keys in a sparse plan: one with many keys, most of which are rarely accessed.
 const SPARSE_KEYS: usize = 120;
-/// The faults of a sparse plan: none that excuses a lost hint.
+/// The faults of a sparse plan. Hints must survive all of them.
 const SPARSE_FAULTS: [FaultKind; 6] = [
     FaultKind::Partitions,
     FaultKind::PairPartitions,
@@ -329,7 +329,8 @@ impl RunPlan {
         }
     }
 
-    /// The plan of a run with transactions. Half of these runs combine many faults under STRICT, where every guarantee must hold.
+    /// The plan of a run with transactions. Half of these runs combine many faults under STRICT, where every
+    /// guarantee must hold.
     pub(crate) fn for_transactions(seed: u64, options: SimulationOptions) -> RunPlan {
         let mut random = Random::new(mix(seed ^ 0x7472_616e));
         let nodes = options.nodes.unwrap_or_else(|| random.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6]));
@@ -337,7 +338,8 @@ impl RunPlan {
         let replication = random.pick(&[3, 3, 3, 5]);
         let settings = |quorums, has_latency_bound| {
             let is_serializable = has_latency_bound || quorums == Quorums::Strict || nodes <= replication;
-            // With one of two nodes down there is no majority, and a transaction in flight waits for its timeout.
+            // With one of two nodes down there is no majority, and a transaction in flight waits for its
+            // timeout.
             let has_latency_bound = has_latency_bound && nodes != 2;
             Some(TransactionSettings { quorums, is_serializable, has_latency_bound })
         };

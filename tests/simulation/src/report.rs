@@ -63,7 +63,7 @@ pub struct SimulationReport {
     pub link_stalls: u64,
     /// Records sent by hinted handoff.
     pub replayed: u64,
-    /// Expired rows swept.
+    /// Rows removed by the expiry sweeper.
     pub swept: u64,
     pub purged: u64,
     /// Expired members that rejoined empty.
@@ -86,7 +86,7 @@ pub struct SimulationReport {
     pub repair_sessions: u64,
     /// Rows that anti-entropy sessions sent.
     pub rows_repaired: u64,
-    /// Keys whose newest row hinted handoff alone had to deliver to every replica, and did.
+    /// Keys on which hinted handoff was checked: it alone delivered their newest row to every replica.
     pub keys_handed_off: u64,
     /// Operations on strings that passed the linearizability check.
     pub linearizable_operations: u64,

@@ -14,13 +14,14 @@ use crate::node::{Process, node_id};
 use crate::queue::{MINUTE, Micros, SECOND};
 use crate::world::World;
 
-/// The deadline for a transition after all faults have ended. Fences may have to be forced at each step.
+/// The deadline for a transition after all faults have ended. Each step may have to wait for unresponsive
+/// nodes, and then proceed without them.
 const TRANSITION_TIME_MAX: Micros = 10 * MINUTE;
-/// The time between two operator orders.
+/// The time between two operator requests.
 const GAP: std::ops::Range<Micros> = 5 * SECOND..60 * SECOND;
 
 impl World {
-    /// Submits a random topology order through a random node, and schedules the next one.
+    /// Requests a random ring change through a random node, and schedules the next one.
     pub(crate) fn request_random_ring_change(&mut self) {
         if self.is_healing {
             return;
@@ -44,8 +45,8 @@ impl World {
         self.nodes[node].install(&mut self.env, topology);
     }
 
-    /// Orders all nodes to become owners. The order is submitted on every node, because nodes that have left
-    /// receive no updates.
+    /// Requests that all nodes become owners. The request is submitted on every node, because nodes that have
+    /// left receive no updates.
     pub(crate) fn make_all_nodes_owners(&mut self) -> Result<(), String> {
         if !self.plan.has_ring_changes {
             return Ok(());

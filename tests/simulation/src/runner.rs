@@ -40,7 +40,7 @@ pub fn run_seed(seed: u64, options: SimulationOptions) -> Result<SimulationRepor
     }
 }
 
-/// Runs `seeds` on `threads` threads until one fails. Invokes the callback for each seed that passes.
+/// Runs `seeds` on `threads` threads until one fails. Calls `on_success` for each seed that passes.
 ///
 /// # Errors
 /// The failure with the lowest seed among those that were run.
@@ -101,7 +101,7 @@ pub fn replay_command(seed: u64, options: SimulationOptions) -> String {
         command.push_str(" --ring");
     }
     if options.has_client_caching {
-        command.push_str(" --copies");
+        command.push_str(" --client-caching");
     }
     if options.has_transactions {
         command.push_str(" --transactions");

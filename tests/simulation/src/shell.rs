@@ -62,14 +62,15 @@ impl SimShell<'_> {
         Some(self.distortion.read(key, record))
     }
 
-    /// Records that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may then acknowledge them.
+    /// Records that this node holds `record`. Anti-entropy stores rows without this shell, and a replica may
+    /// then acknowledge them.
     fn record_stored(&mut self, key: KeyRef<'_>, record: &Record) {
         let row = (key.hash64(), record.newest_version());
         self.env.receipts.stored(self.at.node, [row], self.env.queue.now());
     }
 
-    /// Whether the read would report that the key has a large, uncached collection. If so, loads the
-    /// collection.
+    /// Whether a read of `key` would be declined because the key holds a large collection that is not cached.
+    /// If so, loads the collection.
     pub(crate) fn is_too_large(&mut self, key: KeyRef<'_>) -> bool {
         let is_too_large = key.projection == Projection::WholeIfReady
             && matches!(self.store.read_unless_large(key, true), Ok(None));

@@ -57,7 +57,8 @@ pub struct SplitReport {
 /// Partitions `nodes` nodes into two halves, using `seed`.
 ///
 /// # Errors
-/// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after hints are replayed.
+/// [`SeedFailure`] if a checker finds a violation, such as a replica that lacks a row after hints are
+/// replayed.
 pub fn split(seed: u64, nodes: usize) -> Result<SplitReport, SeedFailure> {
     let mut world = World::new(RunPlan::split(seed, nodes));
     let run = world.run().map_err(|message| SeedFailure { seed, message })?;

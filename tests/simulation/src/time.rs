@@ -11,7 +11,7 @@ use crate::node::{Node, Process};
 use crate::queue::{Micros, SECOND};
 
 /// The maximum error of a node's time while at most a minority of wall clocks is wrong. It is the sum of the
-/// allowed drift, the smaller error of the reference clocks themselves (360 ms), and the measurement error.
+/// allowed drift, the error of the correct clocks themselves (at most 360 ms), and the measurement error.
 const TIME_ERROR_MS_MAX: u64 = 1_200;
 /// How often a node's time is checked.
 const CHECK_EVERY: Micros = SECOND;

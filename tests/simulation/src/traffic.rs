@@ -205,8 +205,8 @@ impl World {
         }
     }
 
-    /// Checks the timing parts of invariants 10 and 12: operations end in time, and succeed once the cluster
-    /// has recovered.
+    /// Checks the timing parts of invariants 10 and 12 (`docs/simulation.md`): operations end in time, and
+    /// succeed once the cluster has recovered.
     fn check_time(&self, operation: &Operation) -> Result<(), String> {
         let (Some(started_at), Some(ended_at)) = (operation.started_at, operation.ended_at) else {
             return Ok(());

@@ -1,6 +1,6 @@
-//! The `--transactions` scenario. As in the server, a multi-key transaction first runs on local or nearby
-//! data, and is retried on a quorum read if that was stale. Transactions move money between accounts and jobs
-//! between lists, while single-key commands modify the same keys.
+//! The `--transactions` scenario. As in the server, a multi-key transaction first runs on a local read or a
+//! read at ONE, and is retried on a quorum read if that data was stale. Transactions move money between
+//! accounts and jobs between lists, while single-key commands modify the same keys.
 //!
 //! Each transaction must be atomic under any fault; `invariants.rs` checks the invariants.
 
@@ -30,14 +30,15 @@ use crate::world::World;
 
 /// The tag bit that distinguishes this workload's operations from those on the plan's keys.
 const TRANSACTION: u64 = 1 << 60;
-/// The key index in the tag of a commit or a single-key command.
+/// A tag encodes a transaction ID, a retry count and, for a read, a key index. This value takes the place of
+/// the key index for a commit or a single-key command.
 const COMMIT: u64 = 0xff;
 /// The transaction ID in the tag of an operation that only releases locks, after the client has given up.
 const NO_TRANSACTION: u64 = 0;
 /// The maximum number of attempts per transaction.
 const ATTEMPTS_MAX: u64 = 12;
 
-/// While one node is killed or frozen, no command at another node takes longer, its retries included.
+/// The maximum latency of a command, including its retries, while one other node is down or frozen.
 const LATENCY_MAX: Micros = 1_500 * MS;
 
 /// The settings of a run with transactions.
@@ -47,7 +48,8 @@ pub(crate) struct TransactionSettings {
     /// Whether committed transactions must be serializable. They need not be if both sides of a network
     /// partition keep serving.
     pub(crate) is_serializable: bool,
-    /// Whether only one node at a time fails, so that nothing at the other nodes may take longer than [`LATENCY_MAX`].
+    /// Whether only one node at a time fails, so that nothing at the other nodes may take longer than
+    /// [`LATENCY_MAX`].
     pub(crate) has_latency_bound: bool,
 }
 
@@ -73,7 +75,7 @@ struct Attempt {
     has_read_failed: bool,
     /// The number of retries so far.
     retries: u64,
-    /// Whether the attempt reads at the client's read level, because nearby data was stale.
+    /// Whether the attempt reads at the client's read level, because a local read or a read at ONE was stale.
     is_fresh: bool,
     started_at: Micros,
     /// When the last commit started.
@@ -165,8 +167,8 @@ impl World {
         });
     }
 
-    /// Finds the undecided transfers of `account` that some replica already has in the other account's ledger.
-    /// A read of this account's ledger must return them too.
+    /// Finds the undecided transfers of `account` that some replica already has in the other account's
+    /// ledger. A read of this account's ledger must return them too.
     fn find_visible_transfers(&mut self, account: usize) {
         let now = self.env.queue.now();
         for (id, account) in
@@ -343,7 +345,8 @@ impl World {
         self.end_transaction(id, end);
     }
 
-    /// A sloppy read ignores an intent whose acceptors are on the other side of a partition.
+    /// Whether plain reads always wait for the intents of prepared transactions. A sloppy read ignores an
+    /// intent if the replicas that decide its outcome are on the other side of a partition.
     fn reads_wait_for_intents(&self) -> bool {
         self.plan.transactions.is_some_and(|settings| settings.is_serializable)
     }

@@ -42,8 +42,8 @@ fn plan_operation(random: &mut Random, plan: &RunPlan) -> PlannedOperation {
     PlannedOperation { key, action, levels }
 }
 
-/// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that its replies must be unique.
-/// Every second counter is, except in scenarios that prescribe their levels.
+/// Whether `key` is a counter that is incremented only at STRICT QUORUM or above, so that its replies must be
+/// unique. This applies to every second counter, except in scenarios that prescribe their levels.
 fn is_sequence(key: usize, plan: &RunPlan) -> bool {
     plan.keys[key].kind == KeyKind::Counter && key % 2 == 1 && !plan.is_quorum_only
 }

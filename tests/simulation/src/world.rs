@@ -27,7 +27,7 @@ use crate::queue::{MS, Micros, SECOND};
 use crate::report::SimulationReport;
 use crate::transactions::{Transactions, is_transaction_tag};
 
-/// The vnodes of each node: few, so that small clusters differ from seed to seed.
+/// The number of vnodes per node. It is low, so that small clusters differ from seed to seed.
 const VNODES: u32 = 8;
 
 /// More events than this per node and simulated second indicate a livelock.
@@ -73,7 +73,7 @@ pub(crate) struct World {
     pub(crate) clock_reset_at: Vec<Option<Micros>>,
     /// When each node last lost rows.
     pub(crate) rows_lost_at: Vec<Option<Micros>>,
-    /// The start and end of each node's last absence.
+    /// The start and end of each node's last outage.
     pub(crate) absences: Vec<Option<(Micros, Option<Micros>)>>,
     /// When each node last synced.
     pub(crate) synced_at: Vec<Micros>,
@@ -149,7 +149,7 @@ impl World {
             let delay = self.env.random.within(0..self.plan.grace.unwrap_or(1).max(1));
             self.env.queue.after(delay, Event::Fault(FaultEvent::LongOutage));
         }
-        // A scenario with a duration of zero submits its own orders, before the clients stop.
+        // A scenario with a duration of zero requests its own ring changes, before the clients stop.
         if self.plan.has_ring_changes && self.plan.duration > 0 {
             self.env.queue.after(5 * SECOND, Event::Fault(FaultEvent::RingChange));
         }

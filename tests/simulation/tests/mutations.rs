@@ -68,7 +68,7 @@ fn is_slow(mutation: Mutation) -> bool {
 
 #[test]
 fn planted_bugs_are_caught_within_their_seed_limits() {
-    assert_eq!(BOUNDS.map(|(mutation, _)| mutation), Mutation::ALL, "BOUNDS must list every mutation");
+    assert_eq!(BOUNDS.map(|(mutation, _)| mutation), Mutation::ALL, "SEED_LIMITS must list every mutation");
     assert_caught(|mutation| !is_slow(mutation));
 }
 
@@ -91,7 +91,8 @@ fn assert_caught(is_chosen: impl Fn(Mutation) -> bool) {
         let has_ring_changes = mutation.needs_ring_changes();
         let has_client_caching = mutation.needs_client_caching();
         let has_transactions = mutation.needs_transactions();
-        // Keys with the same replicas are applied together, so this bug needs a larger cluster.
+        // A replica applies all its keys of a transaction atomically, so this bug needs a larger cluster, in
+        // which keys have different replicas.
         let nodes = (mutation == Mutation::ReadsDoNotWait).then_some(8);
         let mutation_only =
             SimulationOptions { mutation: Some(mutation), nodes, ..SimulationOptions::default() };

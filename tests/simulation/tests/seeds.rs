@@ -80,7 +80,7 @@ fn nothing_is_lost_while_the_ring_changes() {
     assert!(report.ring_changes > 80 && report.done > 40_000, "{report}");
 }
 
-/// No client-side cache entry stays stale for longer than the bound.
+/// No client-side cache entry stays stale for longer than `tracking-staleness-ms`.
 #[test]
 fn client_side_cache_staleness_is_bounded() {
     let options = SimulationOptions { has_client_caching: true, ..SimulationOptions::default() };

@@ -35,8 +35,8 @@ impl Harness {
         ClockReading { wall_us: at(wall), time_us: time.map(at) }
     }
 
-    /// Peer `id` replies within 1 ms, with its wall clock offset by `wall` and its cluster time, if any, by
-    /// `time`.
+    /// Peer `id` replies within 1 ms, with its wall clock offset by `wall_offset` and its cluster time, if
+    /// any, by `time_offset`.
     fn receive_reading(&mut self, id: u64, wall: i64, time: Option<i64>) {
         let sent_at = self.now;
         self.now.0 += 500;
@@ -49,7 +49,7 @@ impl Harness {
         self.now = self.now.plus_millis(ms);
     }
 
-    /// Runs a vote with the local wall clock offset by `wall`. Returns the cluster time's offset in
+    /// Runs a vote with the local wall clock offset by `wall_offset`. Returns the cluster time's offset in
     /// microseconds, and the state.
     fn run_round(&mut self, wall: i64) -> (i64, ClockState) {
         let wall_us = self.reading(wall, None).wall_us;

@@ -1,4 +1,5 @@
-//! Makes the merge of a counter or a collection a state that the key has had.
+//! Second reads, which keep the merged record of a counter or a collection from being a state that the key
+//! never had.
 //!
 //! Replicas are not read at the same instant. If one is read before the write P, and another has missed P but
 //! has received the later write R, their merge contains R without P: a list with a gap, or an increment
@@ -48,8 +49,8 @@ impl ReadRound {
     }
 }
 
-/// The rows of `record` that `merged` lacks although they precede its newest row. For a counter, these include
-/// any newer register, which may have replaced the missing base and needs no other row.
+/// The rows of `record` that `merged` lacks although they precede its newest row. For a counter, these
+/// include any newer register, which may have replaced the missing base and needs no other row.
 fn preceding_rows(record: &Record, merged: &Record, key: KeyRef<'_>) -> Record {
     let (newest, mut rows) = (merged.newest_version(), RecordBuilder::default());
     record

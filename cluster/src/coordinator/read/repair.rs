@@ -53,7 +53,8 @@ impl ReadRound {
         if reply.record().is_none() {
             *reply = ReplicaReply::Record(Record::ABSENT);
         }
-        // If the contact is a fallback, store a hint so that the owner also receives the rows.
+        // If the node is a fallback, store a hint so that the replica that it replaces also receives the
+        // rows.
         let newest = merged.newest_version();
         if self.replicas.is_fallback(index) && !cx.store_hint_on(node, self.replicas.owner(index), newest) {
             cx.shell.drop_hint(cx.key, newest);

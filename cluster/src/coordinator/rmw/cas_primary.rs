@@ -2,9 +2,10 @@
 //! nodes act as primary.
 //!
 //! The primary computes the row from its local record and proposes it to the other replicas. A replica with
-//! the same record [accepts](crate::coordinator::cas_replica) it. The row is decided once a majority, including
-//! the primary, has accepted it: that majority intersects the quorum of every other acknowledged write of the
-//! key. Only then does the primary store the row and send it to the replicas that reported a conflict.
+//! the same record [accepts](crate::coordinator::cas_replica) it. The row is decided once a majority,
+//! including the primary, has accepted it: that majority intersects the quorum of every other acknowledged
+//! write of the key. Only then does the primary store the row and send it to the replicas that reported a
+//! conflict.
 //!
 //! - **With three replicas, any one acceptor completes the majority.** It stores the row immediately, so the
 //!   CAS takes a single round.
@@ -41,8 +42,8 @@ pub(super) struct Acceptors {
 }
 
 impl Acceptors {
-    /// The acceptors among `replicas` for the primary `primary`. Returns `None` if too few owners are alive, or
-    /// if `levels` require less than a majority.
+    /// The acceptors among `replicas` for `primary`. Returns `None` if too few owners are alive, or if
+    /// `levels` require less than a majority.
     pub(super) fn of(replicas: &Replicas, primary: NodeId, levels: Levels) -> Option<Acceptors> {
         if levels.read.min(levels.write) < Consistency::Quorum {
             return None;
@@ -67,7 +68,7 @@ impl Acceptors {
         }
     }
 
-    /// The acceptors among `replicas` for a primary `primary` that has no vote. Returns `None` if they are not a
+    /// The acceptors among `replicas` for a `primary` that has no vote. Returns `None` if they are not a
     /// majority.
     pub(super) fn without(replicas: &Replicas, primary: NodeId) -> Option<Acceptors> {
         let mask = replicas.live_owners() & !replicas.index_of(primary).map_or(0, bit);
@@ -75,7 +76,8 @@ impl Acceptors {
         is_majority.then_some(Acceptors { mask, is_two_phase: true, primary_votes: false })
     }
 
-    /// These acceptors without the replica at `index`, if a single one of the rest still decides.
+    /// These acceptors without the replica at `index`, provided that any one of the rest still forms a
+    /// majority with the primary.
     pub(super) fn except(self, index: usize) -> Option<Acceptors> {
         let mask = self.mask & !bit(index);
         (mask != 0 && !self.is_two_phase).then_some(Acceptors { mask, ..self })
@@ -130,8 +132,8 @@ pub(super) enum CasProgress {
 }
 
 impl CasRound {
-    /// Proposes `row`, computed from `record`, to the `acceptors`. `requested_at` is the time at which the RMW
-    /// was requested.
+    /// Proposes `row`, computed from `record`, to the `acceptors`. `requested_at` is the time at which the
+    /// RMW was requested.
     pub(super) fn send(
         cx: &mut Context<'_>,
         write: &mut WriteRound,

@@ -1,5 +1,5 @@
-//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See `primary` for
-//! the protocol.
+//! Primary failover of a read-modify-write (RMW), as seen by the new and by the old primary. See
+//! [`crate::coordinator::primary`] for the protocol.
 
 use gyre_storage::{Cell, Hlc, Record};
 
@@ -31,9 +31,9 @@ impl RmwOp {
     /// The `acceptors` that may accept a row of `cell`; `None` if repeating the command is unsafe.
     ///
     /// The first attempt may be stored on one replica that the new primary has not read. A newer register row
-    /// supersedes it, but element rows are merged, so the command would take effect twice. With three replicas, the
-    /// one that is neither the old nor the new primary proves that there is no such row, by accepting. With more, the
-    /// row may be on the former primary alone.
+    /// supersedes it, but element rows are merged, so the command would take effect twice. With three
+    /// replicas, the one that is neither the old nor the new primary proves, by accepting the new row, that
+    /// there is no such row. With more replicas, the row may be on the former primary alone.
     pub(super) fn acceptors_for(&self, cell: Cell, acceptors: Acceptors) -> Option<Acceptors> {
         let Some(failover) = self.failed_over.filter(|_| cell != Cell::Register) else {
             return Some(acceptors);
@@ -58,7 +58,8 @@ impl RmwOp {
         self.forwarder.into_iter().chain(self.group.forwarders())
     }
 
-    /// When the RMW was forwarded to this node, if this is its first attempt and it may still fail over.
+    /// The earliest request time among the forwarded RMWs of the group that may still fail over, if there are
+    /// any.
     pub(super) fn earliest_requested_at(&self) -> Option<Hlc> {
         let forwarders = self.forwarders().filter(|forwarder| forwarder.may_fail_over);
         forwarders.map(|forwarder| forwarder.requested_at).min()

@@ -1,8 +1,9 @@
 //! How a read-modify-write takes and releases the lock of its key.
 //!
-//! A client may have several increments of one key in flight, and they must take effect in order. An operation releases the key's lock
-//! before it retries, so that lock alone would let later ones overtake it. Increments therefore first pass a queue: a second lock, which
-//! they keep until they end.
+//! A client may have several increments of one key in flight, and they must take effect in order. An
+//! operation releases the key's lock before it retries, so that lock alone would let later ones overtake it.
+//! Increments therefore first wait in a queue. The queue is a second lock, which each increment holds until
+//! it ends.
 
 use super::{RmwOp, RmwPhase};
 use crate::coordinator::context::Context;

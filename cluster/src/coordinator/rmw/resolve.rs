@@ -1,8 +1,9 @@
 //! Resolves a compare-and-set (CAS) that one acceptor has rejected and the other has not answered.
 //!
-//! The silent acceptor may have stored the row, or may store it when it resumes. If the other two replicas
-//! went on without the row, it would later be merged in front of their newer rows. So, like a Paxos proposer
-//! that adopts a value that may have been chosen, the primary completes this CAS before it allows another:
+//! The unresponsive acceptor may have stored the row, or may store it when it resumes. If the other two
+//! replicas continued without the row, it would later be merged into their records as a write that precedes
+//! their newer rows. So, like a Paxos proposer that adopts a value that may have been chosen, the primary
+//! completes this CAS before it allows another:
 //!
 //! 1. It reserves the key, so that it rejects all other writers. Keeping the lock instead could deadlock
 //!    with a transaction that has locked the key on the acceptor.
@@ -20,7 +21,8 @@ use crate::coordinator::shell::ReadMode;
 use crate::coordinator::write::WriteRound;
 use crate::level::{Consistency, Level};
 
-/// How often a row is proposed again. Two primaries that both reserve a key reject each other every time.
+/// The limit on repeated proposals of a row. Without it, two primaries that have both reserved a key would
+/// reject each other's proposals forever.
 const RESOLUTIONS_MAX: u8 = 3;
 
 impl RmwOp {

@@ -33,7 +33,7 @@ impl Harness {
         }
     }
 
-    /// Nodes 2 and 3 serve requests from the record `remote` until `tag` has ended.
+    /// Nodes 2 and 3 serve requests from the record `remote` until the operation `tag` has ended.
     fn serve_all(&mut self, tag: Tag, remote: &Record) -> Outcome {
         for _ in 0..10 {
             for node in [2, 3] {
@@ -169,7 +169,7 @@ fn a_new_actor_does_not_modify_the_cell_of_the_old_one() {
     let tag = add(&mut harness, 2);
     let row = harness.cas_row();
     assert_eq!(harness.serve_all(tag, &before), integer(32));
-    // A replica that has increments of the old actor that this node lost still counts them.
+    // If a replica has increments of the old actor that this node has lost, they still count.
     let more_complete = counter(ACTOR - 1, 8, Version::ZERO, 31).merge(&row);
     assert_eq!(more_complete.merge(&before).view(WALL), Some(ValueView::Integer(33)));
 }

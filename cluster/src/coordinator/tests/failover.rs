@@ -89,7 +89,7 @@ fn a_command_that_may_have_crashed_its_primary_is_not_sent_to_the_next_replica()
     assert_eq!(is_failover(&harness, 3), Some(false), "later commands go to the next replica");
 }
 
-/// Node 2 fails an RMW over from node 3 to node 1, which then reads `record`.
+/// Node 2 sends node 1 an RMW that has failed over from node 3. Node 1 then reads `record`.
 fn failed_over(rmw: Rmw<'_>, record: &Record) -> Harness {
     let mut harness = Harness::new();
     harness.shell.record = Some(record.clone());
@@ -123,7 +123,8 @@ fn an_rmw_that_may_have_been_applied_is_not_applied_again() {
     assert!(harness.shell.applies.is_empty() && harness.shell.locks.is_empty());
 }
 
-/// Simulation seeds 3005 and 3060 with five nodes. Node 2 may have accepted the first attempt, which node 3 would not know.
+/// Found by simulation seeds 3005 and 3060 with five nodes. Node 2 may have accepted the first attempt, which
+/// node 3 would not know.
 #[test]
 fn the_former_primary_does_not_accept_a_repeated_push() {
     let mut commands = Vec::new();

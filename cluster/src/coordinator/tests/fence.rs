@@ -53,7 +53,7 @@ fn a_fence_rejects_peers_that_have_not_announced_its_epoch() {
     receive_epoch(&mut harness, 1);
     harness.core.set_ring(next, 2);
     harness.wait(1);
-    assert!(!harness.core.fence(2, false), "a peer may still route requests by the old plan");
+    assert!(!harness.core.fence(2, false), "a peer may still route requests by the old ring");
     receive_read(&mut harness);
     assert!(matches!(harness.responses()[..], [Message::Found { .. }]));
     assert!(harness.core.fence(2, true));

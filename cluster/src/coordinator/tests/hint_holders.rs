@@ -3,7 +3,7 @@
 use super::*;
 use crate::gossip::HintTargetSet;
 
-/// A harness in which node 1 is the first of three replicas, followed by the other two replicas and their two
+/// A harness in which node 1 is the first of three replicas. Also returns the other two replicas and the two
 /// possible fallbacks.
 fn harness() -> (Harness, [u64; 2], [u64; 2]) {
     let harness = Harness::with(5, |replicas| replicas[0] == NodeId(1));
@@ -41,7 +41,7 @@ fn stale_replicas_count_only_together_with_their_hint_holders() {
     assert_eq!(contacted(&harness), expected);
     stale.iter().for_each(|&node| harness.serve(node, &Record::ABSENT));
     assert!(harness.is_pending(tag), "all replicas agree, but two may have missed the same write");
-    let newest = value(7, b"kept");
+    let newest = value(7, b"new");
     harness.serve(hint_holder, &newest);
     harness.serve(hint_holder, &newest);
     // Two replicas store the row before the read returns it. No other node is repaired.
@@ -56,7 +56,7 @@ fn a_hint_holder_that_lacks_the_key_or_is_down_does_not_block_a_read() {
     for is_down in [false, true] {
         let (mut harness, stale, [hint_holder, _]) = harness();
         harness.core.set_hint_targets(NodeId(hint_holder), hint_targets(&stale));
-        let stored = value(7, b"held");
+        let stored = value(7, b"v");
         harness.shell.record = Some(stored.clone());
         let tag = harness.read(QUORUM);
         stale.iter().for_each(|&node| harness.serve(node, &stored));

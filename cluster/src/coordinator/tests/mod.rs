@@ -65,7 +65,7 @@ struct Sent {
     is_answered: bool,
 }
 
-/// A mock shell that records calls and returns scripted results.
+/// A shell that records calls and returns scripted results.
 #[derive(Default)]
 struct MockShell {
     sent: Vec<Sent>,
@@ -83,7 +83,7 @@ struct MockShell {
     counts: Vec<(Ticket, SlotSet)>,
     /// The local record in memory; if `None`, reads go to disk.
     record: Option<Record>,
-    /// An upper bound on the timestamp of any local string.
+    /// An upper bound on the timestamp of any local string value.
     newest: Hlc,
     /// The timestamp of the newest RMW that has started on this node, on any key.
     newest_rmw: Hlc,
@@ -285,7 +285,7 @@ impl Harness {
         tag
     }
 
-    /// The peer `node` forwards an RMW to this node, with the request ID [`FORWARDED`].
+    /// The peer `node` forwards an RMW to this node, with the request ID [`PEER_REQUEST_ID`].
     fn forward_from(&mut self, node: u64, rmw: Rmw<'_>, levels: impl Into<Levels>) {
         self.receive_rmw(node, rmw, levels, false);
     }
@@ -358,7 +358,7 @@ impl Harness {
         self.reply(node, |_, request| Message::Failed { request, reason: Reason::Storage });
     }
 
-    /// Commits this node's batch.
+    /// Commits this node's batch, or fails it unless `is_stored`.
     fn commit(&mut self, is_stored: bool) {
         let applies = std::mem::take(&mut self.shell.applies);
         for (ticket, key, value) in std::mem::take(&mut self.shell.log_batch) {
@@ -433,6 +433,7 @@ fn version(hlc: u64) -> Version {
     Version { hlc: Hlc(hlc), node: 9 }
 }
 
+/// The record of a string `value` that was written at `hlc`.
 fn value(hlc: u64, value: &[u8]) -> Record {
     Record::from_register(version(hlc), None, Some(value))
 }

@@ -112,7 +112,7 @@ fn a_large_collection_is_sent_only_if_the_whole_key_is_requested() {
     }
 }
 
-/// Simulation seed 1409 with three nodes.
+/// Found by simulation seed 1409 with three nodes.
 #[test]
 fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     let element = |at, hlc, is_removed| {
@@ -133,7 +133,7 @@ fn a_merge_includes_the_element_tombstones_of_a_replica_whose_digest_matches() {
     let mut harness = Harness::new();
     harness.shell.record = Some(missed_both);
     let tag = harness.read(ALL);
-    // Digests, records, second reads, repairs.
+    // The four rounds are digests, records, second reads and repairs.
     for _ in 0..4 {
         for (node, record) in [(2, &current), (3, &missed_removal)] {
             if !harness.requests(node).is_empty() {
@@ -375,7 +375,8 @@ fn non_replica_coordinators_spread_their_reads_over_all_replicas() {
     assert!(read_from.len() == 3 && read_from.values().all(|reads| *reads >= 6), "{read_from:?}");
 }
 
-/// Reads at QUORUM while the local record changes from `before` to `after`, and the other replica has `lagging`.
+/// Reads at QUORUM while the local record changes from `before` to `after`, and the other replica has
+/// `lagging`.
 fn read_during_writes(before: Record, after: Record, lagging: &Record) -> Outcome {
     let mut harness = Harness::new();
     harness.shell.record = Some(before);

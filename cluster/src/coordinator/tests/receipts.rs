@@ -1,4 +1,4 @@
-//! Receipts: every kind of write reports how many replicas have acknowledged it, also after its outcome.
+//! Receipts: every kind of write reports how many replicas have acknowledged it, even after it has ended.
 
 use gyre_storage::{Hlc, Record};
 
@@ -19,7 +19,7 @@ impl Harness {
         self.shell.receipts.get(&tag).copied()
     }
 
-    /// The current count of the write `tag`, and whether it is final.
+    /// The current acknowledgment count of the write `tag`, and whether it is final.
     #[track_caller]
     pub(super) fn replicated(&self, tag: Tag) -> (u8, bool) {
         let receipt = self.core.refresh(self.receipt(tag).expect("a write has a receipt"));

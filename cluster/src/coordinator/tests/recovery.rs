@@ -39,7 +39,8 @@ impl Harness {
         harness
     }
 
-    /// This node and node 3, which reports the vote `accepted`, reach `decision`.
+    /// Runs a recovery in which this node and node 3 reach `decision`. Node 3 reports the earlier vote
+    /// `accepted`.
     #[track_caller]
     fn decide_with_third(&mut self, accepted: Option<Vote>, decision: Decision) {
         self.commit(true);
@@ -95,7 +96,8 @@ fn when_the_coordinator_dies_the_votes_of_a_majority_decide_within_a_tick() {
     }
 }
 
-/// A node serves clients before it joins the ring. Unreachable, it looks like one that has left.
+/// A node serves clients before it joins the ring. If it is unreachable, it cannot be distinguished from a
+/// node that has left.
 #[test]
 fn the_record_of_an_abort_is_kept_while_a_coordinator_outside_the_ring_may_still_propose() {
     let (mut harness, mut members) = (Harness::new(), members());

@@ -8,7 +8,7 @@ use crate::outcome::Outcome;
 fn send_rpc(harness: &mut Harness, nodes: &[u64]) -> Tag {
     let tag = harness.tag();
     let nodes = nodes.iter().copied().map(NodeId).collect();
-    harness.core.send_rpc(&mut harness.shell, harness.now, tag, nodes, b"what".to_vec());
+    harness.core.send_rpc(&mut harness.shell, harness.now, tag, nodes, b"request".to_vec());
     tag
 }
 
@@ -22,7 +22,7 @@ fn an_rpc_collects_the_replies_of_all_live_nodes() {
     harness.down(5);
     let tag = send_rpc(&mut harness, &[2, 3, 4, 5]);
     harness.reply(3, |message, request| {
-        assert_eq!(*message, Message::PubSub { request, bytes: b"what" });
+        assert_eq!(*message, Message::PubSub { request, bytes: b"request" });
         Message::RpcReply { request, bytes: b"three" }
     });
     harness.reply(4, |_, request| Message::Failed { request, reason: Reason::Overloaded });

@@ -499,7 +499,8 @@ fn a_handoff_fails_when_the_target_is_down_rejects_it_or_does_not_reply() {
     assert_eq!(harness.outcome(tag), unavailable(1, 0));
 }
 
-/// Fallbacks delete their rows after hinted handoff, so the second outage does not show what was written in the first.
+/// Fallbacks delete their rows after hinted handoff, so reads during a second outage miss what was written
+/// during the first.
 #[test]
 fn each_outage_of_a_majority_of_replicas_gets_a_new_writer_id() {
     let mut harness = Harness::with(6, |replicas| !replicas.contains(&NodeId(1)));

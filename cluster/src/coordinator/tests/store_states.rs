@@ -30,8 +30,8 @@ fn a_full_node_receives_no_values_and_a_fallback_stores_its_hint() {
     harness.commit(true);
     harness.serve(other.0, &Record::ABSENT);
     assert!(matches!(harness.outcome(tag), Outcome::Written(_)));
-    // The full node has missed that write, so reads use other replicas. It still receives deletions, which
-    // free space.
+    // The node with the full disk has missed that write, so reads use other replicas. It still receives
+    // deletions, which free space.
     harness.read(QUORUM);
     assert!(harness.requests(owner.0).is_empty() && harness.requests(other.0).len() == 1);
     let (tag, name) = (harness.tag(), harness.key.clone());
@@ -54,7 +54,7 @@ fn with_too_many_full_replicas_writes_fail_but_reads_and_deletions_succeed() {
             harness.core.set_full(NodeId(3), true);
         }
         harness.core.set_full(NodeId(2), true);
-        let stored = value(7, b"held");
+        let stored = value(7, b"old");
         harness.shell.record = Some(stored.clone());
         let set = harness.set(b"v", QUORUM);
         assert_eq!(harness.outcome(set), full(2, 1));
@@ -93,7 +93,7 @@ fn a_level_that_even_full_replicas_could_not_meet_is_unavailable() {
 #[test]
 fn a_node_does_not_use_its_failed_store() {
     let mut harness = Harness::new();
-    harness.shell.record = Some(value(7, b"frozen"));
+    harness.shell.record = Some(value(7, b"stale"));
     harness.core.set_store(StoreHealth::Failed);
     let fresh = value(9, b"fresh");
     let (first, second) = (harness.replicas[1].0, harness.replicas[2].0);

@@ -295,7 +295,7 @@ fn keys_of_different_replicas_need_a_majority_of_each() {
     let Message::Prepare { bytes, .. } = harness.requests(local_key_replica)[0].1 else {
         panic!("no prepare")
     };
-    assert_eq!(Intent::decode(bytes).unwrap().parts.len(), 1, "a participant is sent its own keys only");
+    assert_eq!(Intent::decode(bytes).unwrap().parts.len(), 1, "a participant receives only its own keys");
     harness.prepares(local_key_replica);
     harness.prepares(remote_key_replicas[0]);
     assert!(harness.shell.log_batch.is_empty(), "one of three is not a majority");

@@ -173,7 +173,7 @@ fn a_superseded_write_is_resent_once_with_a_new_version() {
     let (resent_version, is_same) = version(&harness);
     assert!(is_same);
     harness.commit(true);
-    // Any row that is newer still was written concurrently.
+    // Any row that is newer than the resent one was written concurrently.
     harness.reply(3, |_, request| Message::Superseded { request, by_rmw: false });
     assert_eq!(harness.outcome(tag), Outcome::Written(resent_version));
     assert_eq!(harness.core.statistics().superseded_writes, 1);

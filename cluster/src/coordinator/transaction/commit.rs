@@ -12,8 +12,8 @@
 //!    replicas that did not prepare.
 //!
 //! Until step 3 the coordinator may cancel the transaction. From then on only Paxos decides: if a vote fails,
-//! the node [recovers](super::recovery) the transaction like any other, and this operation waits for the
-//! result.
+//! the node [recovers](super::recovery) the transaction as it would any other, and this operation waits for
+//! the result.
 //!
 //! If a key has changed, the attempt has no effect and the caller must run the transaction again
 //! ([`Outcome::Stale`]).
@@ -62,8 +62,8 @@ impl Coordinator {
     /// Commits the `parts` of a transaction atomically, if no key has changed since the transaction read it.
     ///
     /// Ends in [`Outcome::Committed`], or in [`Outcome::Stale`], without any effect, if a key has changed.
-    /// `is_fresh` states that all keys were read at the read level. `retry_id` is the handle that the previous
-    /// attempt of the same transaction returned.
+    /// `has_fresh_reads` states that all keys were read at the read level. `retry_id` is the handle that the
+    /// previous attempt of the same transaction returned.
     #[expect(
         clippy::too_many_arguments,
         reason = "the shell, time and tag precede the transaction's arguments"
@@ -119,7 +119,8 @@ enum Phase {
     Stale,
 }
 
-/// The replicas of one key. Subsets are masks of replica indexes.
+/// The replicas of one key, and which of them have prepared and written it. Subsets are masks of replica
+/// indexes.
 #[derive(Debug)]
 struct Target {
     replicas: Replicas,
@@ -140,7 +141,7 @@ enum Participant {
     Voting,
     Applying,
     Applied,
-    /// The participant holds no intent, and is sent the rows if the transaction commits.
+    /// The participant holds no intent, and receives the rows if the transaction commits.
     Rejected,
     /// The participant has stopped replying, and may hold the intent.
     Lost,
@@ -165,16 +166,17 @@ pub(crate) struct CommitOp {
     /// `None` if the rows are applied without persisting an intent.
     members: Option<Members>,
     participants: BTreeMap<NodeId, Participant>,
-    /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The record is kept until all of them have applied the rows.
+    /// The participants that had prepared when *commit* was proposed, even if they were lost by then. The
+    /// record is kept until all of them have applied the rows.
     prepared_at_proposal: Vec<NodeId>,
-    /// The decision, once this node has acknowledged one.
+    /// The decision, once this node has acknowledged one, possibly to a recovery on another node.
     learned: Arc<OnceLock<Decision>>,
-    /// The acknowledgments of rows that are outstanding from nodes that did not prepare them.
+    /// The outstanding requests to store rows, for each node that did not prepare them.
     repairs: BTreeMap<NodeId, Repairs>,
     /// A large transaction may run until this time, regardless of the request timeout.
     allowed_until: MonoMicros,
-    /// Whether the first timeout is forgiven, because the transaction was advancing in the lock queues. `None` until
-    /// it is granted a lock that it has waited for, or times out.
+    /// Whether the first timeout only extends the deadline, because the transaction is advancing in the lock
+    /// queues. `None` until the transaction is granted a lock that it has waited for, or times out.
     may_extend: Option<bool>,
     is_finished: bool,
 }
@@ -298,12 +300,13 @@ impl CommitOp {
         matches!(self.phase, Phase::Locking | Phase::Validating(_) | Phase::Preparing)
     }
 
-    /// The parts that write, with their targets.
+    /// The parts that write their key, each with the progress of its replicas.
     fn writes(&self) -> impl Iterator<Item = (&Part, &Target)> {
         self.parts.iter().zip(&self.targets).filter(|(part, _)| part.writes())
     }
 
-    /// How many contacts have applied the rows of the least replicated key; `None` unless it has committed a write.
+    /// How many nodes have applied the rows of the least replicated key; `None` unless the transaction has
+    /// committed a write.
     pub(crate) fn acknowledged(&self) -> Option<usize> {
         let lowest = self.writes().map(|(_, target)| target.written.acked()).min();
         lowest.filter(|_| matches!(self.phase, Phase::Applying(_)))

@@ -30,8 +30,8 @@ impl KeyLocks {
         self.hashes.is_empty()
     }
 
-    /// Acquires the missing locks, with the wait policy `first` for the first lock and `others` for the rest.
-    /// If one of the rest is rejected, releases all locks and starts over with that one.
+    /// Acquires the missing locks, with `first_policy` for the first lock and `rest_policy` for the rest. If
+    /// one of the rest is rejected, releases all locks and starts over with that one.
     pub(super) fn acquire(
         &mut self,
         cx: &mut Context<'_>,

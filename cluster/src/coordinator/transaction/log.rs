@@ -6,8 +6,8 @@
 //!         a chunk of the encoded intent                from index 1 on
 //! ```
 //!
-//! The last chunk of an intent is shorter than [`CHUNK_BYTES`], and may be empty. Chunks may be written separately. An intent that lacks
-//! one was never acknowledged, and is ignored.
+//! The last chunk of an intent is shorter than [`CHUNK_BYTES`], and may be empty. Chunks may be written
+//! separately. An intent that lacks one was never acknowledged, and is ignored.
 
 use std::collections::BTreeMap;
 
@@ -70,7 +70,7 @@ impl TransactionTable {
     /// them.
     ///
     /// # Errors
-    /// `log` has a malformed entry.
+    /// [`Malformed`] if `log` has a malformed entry.
     pub fn load(log: BTreeMap<Vec<u8>, Vec<u8>>) -> Result<TransactionTable, Malformed> {
         let mut transactions = BTreeMap::<TransactionId, Logged>::new();
         for (key, value) in log {
@@ -92,12 +92,13 @@ impl TransactionTable {
         Ok(table)
     }
 
-    /// Empties the log of `store`, whose node is leaving its cluster for good and can no longer ask the acceptors.
+    /// Empties the log of `store`, whose node is leaving its cluster permanently and can no longer query the
+    /// acceptors.
     ///
     /// Intents that are known to be committed are applied. All others are discarded, as is a malformed log.
     ///
     /// # Errors
-    /// The store has failed; the log is then unchanged.
+    /// Fails if the store has failed. The log is then unchanged.
     pub fn clear_log(store: &Store) -> Result<(), StorageError> {
         let (log, mut batch) = (store.transaction_log()?, store.batch());
         log.keys().for_each(|key| batch.put_transaction_entry(key, None));
@@ -127,7 +128,8 @@ impl TransactionTable {
 
 impl Logged {
     fn into_entry(self) -> Result<Entry, Malformed> {
-        // Without a record or a whole intent, the entry has no members. It is dropped at the first check, with its chunks.
+        // Without a record or a whole intent, the entry has no members. It is dropped at the first check,
+        // with its chunks.
         let members = Members { acceptors: Vec::new(), nodes: Vec::new(), slot: 0, epoch: 0 };
         let mut entry = Entry::new(members, None, Timing::default());
         entry.logged_chunks = self.last_index;

@@ -18,7 +18,7 @@ use crate::time::{MonoMicros, Now};
 use crate::transaction::paxos::{Ballot, Decision, PaxosReply, PaxosRequest, TransactionRecord};
 use crate::transaction::{Members, Part, TransactionId};
 
-/// A transaction's timeouts grow by one millisecond for this many bytes of its intent.
+/// The assumed write rate, by which a transaction's timeouts are extended for a large intent.
 const BYTES_PER_MS: usize = 5_000;
 
 /// The recipient of a reply.
@@ -37,13 +37,13 @@ pub(crate) enum Requester {
 pub(super) struct PendingWrite {
     record: TransactionRecord,
     requester: Requester,
-    /// `None`: the request was a prepare.
+    /// The reply to send after the write; `None` if the request was a prepare.
     reply: Option<PaxosReply>,
     /// The steps submitted to the store, and the number of their outstanding results.
     steps: Steps,
     outstanding: usize,
     failure: Option<Reason>,
-    /// Whether the coordinator has [canceled](Environment::cancel) the intent during the write.
+    /// Whether the coordinator has [canceled](Environment::cancel_intent) the intent during the write.
     is_cancelled: bool,
 }
 
@@ -68,7 +68,7 @@ impl Environment {
         Timing { recover_at, in_doubt_at: recover_at + self.config.timeout / 8, ..Timing::default() }
     }
 
-    /// Adds `entry` to the table. Returns it if the transaction has one already.
+    /// Adds `entry` to the table. If the transaction already has an entry, returns `entry` instead.
     pub(super) fn register(&mut self, now: MonoMicros, id: TransactionId, entry: Entry) -> Option<Entry> {
         self.schedule_check(now);
         let mut state = self.config.transactions.lock();
@@ -79,8 +79,8 @@ impl Environment {
         None
     }
 
-    /// Persists the intent of the entry that was just [registered](Environment::register), then replies to
-    /// `requester`.
+    /// Persists the intent of the entry that was just [registered](Environment::register_transaction), then
+    /// replies to `requester`.
     pub(super) fn log_intent(
         &mut self,
         shell: &mut dyn Shell,
@@ -131,7 +131,7 @@ impl Environment {
         let Some(entry) = state.entries.get_mut(&id) else {
             return Some(Content::Voted(PaxosReply::Rejected(Ballot::ZERO)));
         };
-        // An entry without members is the remainder of an intent, and about to be deleted.
+        // An entry without members is left over from a partially written intent, and is about to be deleted.
         if entry.write.is_some() || entry.members.acceptors.is_empty() {
             return Some(Content::Failed(Reason::Busy));
         }
@@ -267,7 +267,8 @@ impl Environment {
         }
     }
 
-    /// Discards the intent of a transaction that will not commit, or has committed without counting this node. Votes are kept.
+    /// Discards the intent of a transaction that will not commit, or has committed without this node as a
+    /// participant. Votes are kept.
     pub(super) fn cancel(&mut self, shell: &mut dyn Shell, now: MonoMicros, id: TransactionId) {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
@@ -284,7 +285,8 @@ impl Environment {
         self.schedule_check(now);
         let table = Arc::clone(&self.config.transactions);
         let mut state = table.lock();
-        // An entry that is kept here is recovered later, which ends with another request to forget it.
+        // An entry that is kept here is recovered later, and that recovery ends with another request to
+        // delete it.
         let Some(entry) = state.entries.get_mut(&id).filter(|entry| entry.write.is_none()) else { return };
         if std::mem::take(&mut entry.record) != TransactionRecord::default() {
             self.housekeeping.obsolete.push(log::record_key(id));
@@ -296,8 +298,8 @@ impl Environment {
         self.housekeeping.obsolete.drain(..).for_each(|key| shell.log(Ticket::LogDeletion(key), &key, None));
     }
 
-    /// Retries the deletion of a log entry that a full disk has rejected. Otherwise its intent would hold
-    /// back tombstone GC.
+    /// Retries the deletion of a log entry that a full disk has rejected. Otherwise its intent would block
+    /// tombstone GC.
     pub(in crate::coordinator) fn retry_deletion(&mut self, now: MonoMicros, key: LogKey) {
         self.housekeeping.obsolete.push(key);
         self.schedule_check(now);
@@ -379,7 +381,7 @@ impl Coordinator {
     }
 }
 
-/// The reply message for a result of [`Environment::vote`] or [`Environment::log_intent`].
+/// The reply message for a result of [`Environment::handle_paxos_request`] or [`Environment::log_intent`].
 pub(super) fn reply_message(request: RequestId, content: &Content) -> Message<'static> {
     match *content {
         Content::Prepared => Message::Prepared { request },

@@ -48,7 +48,8 @@ pub(super) fn validate(cx: &mut Context<'_>, part: &Part, quorums: Quorums) -> O
     if part.writes() && !cx.shell.begin_rmw(key, part.rows.newest_version()) {
         return Some(Validation::Changed);
     }
-    // Not `Projection::WholeIfReady`: a large collection that the row cache does not keep would fail every validation.
+    // Not `Projection::WholeIfReady`: a large collection that the row cache does not keep would fail every
+    // validation.
     let record =
         cx.shell.read(Ticket::Versions(cx.op.request(VALIDATING)), key.with_projection(Projection::Whole))?;
     Some(validate_response(part, &Content::Versions(record)))
@@ -122,8 +123,9 @@ pub(crate) struct PrepareOp {
 impl PrepareOp {
     fn lock(&mut self, cx: &mut Context<'_>) -> Action {
         let rank = Version { hlc: self.intent.started_at, node: self.intent.id.coordinator().0 };
-        // The coordinator has locked all keys at its own node. So its earlier transactions on them are decided, and about to
-        // release them here: waiting for those cannot deadlock, as long as this one holds nothing else here.
+        // The coordinator has locked all keys on its own node, so its earlier transactions on those keys are
+        // decided and about to release them here. Waiting for them cannot deadlock, as long as this
+        // transaction holds no other lock here.
         match self.locks.acquire(cx, rank, WaitPolicy::LowerPriorityOrSameNode, WaitPolicy::LowerPriority) {
             LockResult::Acquired => self.validate_from(cx, 0),
             LockResult::Queued => Action::Wait,

@@ -26,7 +26,7 @@ pub(super) struct BlockedRead {
     ticket: Ticket,
     key: KeyBuf,
     quorums: Quorums,
-    /// The sequence number of the last entry that it waits for.
+    /// The sequence number of the last table entry that the read waits for.
     last_entry: u64,
 }
 

@@ -1,10 +1,13 @@
-//! Recovery: any node that has an entry of a transaction finishes it if the coordinator does not.
+//! Recovery: any node that has a table entry for a transaction finishes the transaction if the coordinator
+//! does not.
 //!
-//! 1. If the node does not know the decision, it runs a ballot of [Paxos](crate::transaction::paxos) among the acceptors.
+//! 1. If the node does not know the decision, it runs a ballot of [Paxos](crate::transaction::paxos) among
+//!    the acceptors.
 //! 2. It announces the decision to all nodes of the transaction, which apply or discard their intents.
 //! 3. Once all of them have acknowledged it, they delete their records.
 //!
-//! An attempt that fails is repeated with exponential backoff. An intent is never dropped because of a timeout.
+//! An attempt that fails is repeated with exponential backoff. An intent is never dropped because of a
+//! timeout.
 
 use std::time::Duration;
 
@@ -32,7 +35,8 @@ const STAGGER_STEPS_MAX: usize = 6;
 /// The pause after the first failed attempt. It doubles up to [`BACKOFF_DOUBLINGS_MAX`] times.
 const BACKOFF: Duration = Duration::from_millis(50);
 const BACKOFF_DOUBLINGS_MAX: u32 = 4;
-/// How long to wait for an unreachable acceptor that is leaving the ring, or coordinator that is outside it.
+/// How long to wait for an unreachable node: an acceptor that is leaving the ring, or a coordinator that is
+/// outside it.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 const PROMISING: u8 = 1;
@@ -75,10 +79,12 @@ impl Environment {
         !self.is_reachable(node) && self.epoch >= members.epoch && !self.ring.contains(node)
     }
 
-    /// Whether the records of transaction `id` may be deleted although `node` has not acknowledged the decision.
+    /// Whether the records of transaction `id` may be deleted although `node` has not acknowledged the
+    /// decision.
     ///
-    /// A coordinator outside the ring may be alive: nodes serve clients before they join. If it missed an abort, a delayed prepare
-    /// would let it commit after all. So the records stay until it is too late for it to propose.
+    /// A coordinator outside the ring may be alive: nodes serve clients before they join. If it missed an
+    /// abort, a delayed prepare would let it commit after all. So the records stay until it is too late for
+    /// it to propose.
     fn may_skip(&self, node: NodeId, (id, entry): (TransactionId, &Entry), now: MonoMicros) -> bool {
         let has_timed_out = now >= entry.timing.in_doubt_at + self.config.timeout + DEPARTURE_TIMEOUT;
         self.has_left(node, &entry.members) && (node != id.coordinator() || has_timed_out)
@@ -105,7 +111,7 @@ impl Environment {
         STAGGER * u32::try_from(before.min(STAGGER_STEPS_MAX)).unwrap_or_default()
     }
 
-    /// Keeps the timing of `entry` up to date. Returns a recovery if one is due and may succeed.
+    /// Updates the timing of `entry`. Returns a recovery if one is due and may succeed.
     fn check(
         &self,
         shell: &mut dyn Shell,
@@ -173,7 +179,8 @@ impl Environment {
 }
 
 impl Coordinator {
-    /// Makes this worker recover the transactions that were [loaded](super::TransactionTable::load) at startup.
+    /// Makes this worker recover the transactions that were [loaded](super::TransactionTable::load) at
+    /// startup.
     pub fn recover_transactions(&mut self, now: Now) {
         for entry in self.env.config.transactions.lock().entries.values_mut() {
             if entry.timing.in_doubt_at == MonoMicros::default() {
@@ -235,7 +242,7 @@ pub(crate) struct RecoveryOp {
 }
 
 impl RecoveryOp {
-    /// Runs `inspect` on the entry, unless that has been forgotten.
+    /// Runs `inspect` on the entry, unless the entry has been deleted.
     fn with_entry<T>(&self, cx: &Context<'_>, inspect: impl FnOnce(&mut Entry) -> T) -> Option<T> {
         let mut state = cx.env.config.transactions.lock();
         state.entries.get_mut(&self.id).filter(|entry| entry.sequence == self.sequence).map(inspect)

@@ -82,12 +82,13 @@ pub(super) struct Timing {
     pub(super) attempts: u32,
     /// The highest ballot that this node has tried or seen.
     pub(super) ballot: Ballot,
-    /// The acceptors are on the other side of a partition. Operations with sloppy quorums then ignore the intent.
+    /// Whether the acceptors are on the other side of a network partition. Operations with sloppy quorums
+    /// then ignore the intent.
     pub(super) is_partitioned: bool,
 }
 
 impl Timing {
-    /// Whether operations with such `quorums` must respect the intent.
+    /// Whether operations with `quorum_mode` must respect the intent.
     pub(super) fn applies_to(&self, quorums: Quorums) -> bool {
         quorums == Quorums::Strict || !self.is_partitioned
     }

@@ -7,7 +7,7 @@ use crate::topology::MEMBERS_MAX;
 
 const COUNT: u64 = MEMBERS_MAX as u64;
 
-/// An id spread over all 64 bits, as random ids are.
+/// An ID that uses all 64 bits, like a random one.
 fn spread(index: u64) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1
 }

@@ -98,12 +98,12 @@ proptest! {
     #[test]
     fn merging_entries_is_a_union(a in entries(), b in entries(), c in entries()) {
         let left = merged(&[&a, &b, &c]);
-        prop_assert_eq!(&left, &merged(&[&c, &b, &a]), "commutes");
+        prop_assert_eq!(&left, &merged(&[&c, &b, &a]), "merging is commutative");
         let mut right = GossipEntries::default();
         right.merge(&merged(&[&b, &c]).newer_than(0));
         right.merge(&a.as_slice().into());
-        prop_assert_eq!(&left, &right, "associates");
-        prop_assert_eq!(&left, &merged(&[&a, &b, &c, &a, &b, &c]), "is idempotent");
+        prop_assert_eq!(&left, &right, "merging is associative");
+        prop_assert_eq!(&left, &merged(&[&a, &b, &c, &a, &b, &c]), "merging is idempotent");
     }
 
     #[test]
@@ -219,13 +219,13 @@ fn messages_that_exceed_a_limit_are_rejected() {
     let decodes = |message: &GossipMessage| GossipMessage::decode(&encoded(message)).is_ok();
     assert!(decodes(&message(vec![entry(100, 1, ENTRY_BYTES_MAX)], 0)));
     assert!(!decodes(&message(vec![entry(100, 1, ENTRY_BYTES_MAX + 1)], 0)), "the value is too long");
-    assert!(!decodes(&message(vec![entry(100, 0, 1)], 0)), "no version");
-    assert!(!decodes(&message(vec![entry(100, 5, 1)], 5)), "not newer");
-    assert!(!decodes(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "descending");
-    assert!(!decodes(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "twice");
+    assert!(!decodes(&message(vec![entry(100, 0, 1)], 0)), "version 0 is invalid");
+    assert!(!decodes(&message(vec![entry(100, 5, 1)], 5)), "the entry is not newer than the delta's base version");
+    assert!(!decodes(&message(vec![entry(101, 1, 1), entry(100, 1, 1)], 0)), "the kinds are out of order");
+    assert!(!decodes(&message(vec![entry(100, 1, 1), entry(100, 2, 1)], 0)), "a kind occurs twice");
     let many = |count: u8| (100..100 + count).map(|kind| entry(kind, 1, 1)).collect::<Vec<_>>();
     assert!(decodes(&message(many(32), 0)));
-    assert!(!decodes(&message(many(33), 0)), "too many");
+    assert!(!decodes(&message(many(33), 0)), "too many entries");
     let oversized = (100..105).map(|kind| entry(kind, 1, 500)).collect();
     assert!(!decodes(&message(oversized, 0)), "over the per-node size limit");
     let mut bytes = encoded(&message(many(1), 0));

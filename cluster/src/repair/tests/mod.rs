@@ -344,7 +344,7 @@ fn a_peer_restart_aborts_the_session() {
     let mut world = two_equal_nodes(3_000);
     repair_all(&mut world);
     world.run(Duration::from_millis(4));
-    // The broken links go unnoticed; only the process id reveals the restart.
+    // The broken links go unnoticed; only the process ID reveals the restart.
     let responder = responder(&world);
     world.restart(responder);
     world.run(Duration::from_secs(1));

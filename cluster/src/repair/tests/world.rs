@@ -138,7 +138,7 @@ impl World {
         self.perform(NodeId(id), effects);
     }
 
-    /// Advances the simulation by `time`.
+    /// Advances the simulation by `duration`.
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         let mut step_at = self.now;

@@ -1,4 +1,5 @@
-//! Writes with a context against causal histories, over records that rows reach one by one; and the bounds.
+//! Compares VC.SET and VC.DEL with a model based on causal histories, while rows reach the replicas one at a
+//! time. Also tests the limits on siblings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,20 +13,20 @@ const NOW: UnixMillis = UnixMillis(1_000);
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
 
-/// One thing that happens. Sets of nodes are bit masks.
+/// One event of a test run. Sets of nodes are bit masks.
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    /// A client reads from some nodes at once.
+    /// VC.GET: a client reads and merges the records of `nodes`.
     Get { client: usize, nodes: u8 },
-    /// A client writes through a node, which reads some nodes; the row reaches some.
+    /// VC.SET on `node`, which first reads from `read_from`. The row reaches the nodes in `reached`.
     Put { client: usize, node: usize, read: u8, reached: u8, is_blind: bool },
-    /// As above, VC.DEL.
+    /// Like `Put`, but for VC.DEL.
     Delete { client: usize, node: usize, read: u8, reached: u8 },
-    /// SET, or DEL, by the clock of a node; the row reaches some nodes.
+    /// A plain SET or DEL, with a timestamp `clock_lag` steps behind the clock of `node`.
     Plain { node: usize, reached: u8, is_deletion: bool, behind: u64 },
-    /// A node takes in what another one holds.
+    /// One node merges the record of another.
     Sync { from: usize, to: usize },
-    /// A node loses its disk and goes on as another actor.
+    /// A node loses its disk and continues as a new actor.
     LoseDisk { node: usize },
 }
 
@@ -45,7 +46,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A write of the model: on which base, and what it has replaced.
+/// A write in the model: its base version, and the writes that it has replaced.
 #[derive(Clone, Debug, Default)]
 struct ModelWrite {
     base: Version,
@@ -54,7 +55,7 @@ struct ModelWrite {
     is_deletion: bool,
 }
 
-/// What is known: every write, with what it replaced.
+/// A causal history: all known writes, by their number.
 #[derive(Clone, Debug, Default)]
 struct History(BTreeMap<u64, ModelWrite>);
 
@@ -63,7 +64,7 @@ impl History {
         self.0.values().map(|fact| fact.base).max().unwrap_or_default()
     }
 
-    /// The writes on the newest base that none on it is known to have replaced.
+    /// The causal maxima: the writes on the newest base that no known write on that base has replaced.
     fn maxima(&self) -> BTreeSet<u64> {
         let base = self.base();
         let current = || self.0.iter().filter(|(_, fact)| fact.base == base);
@@ -83,7 +84,7 @@ impl History {
     }
 }
 
-/// A node, twice: the record it holds, and what it knows.
+/// A node's real state (`record`) and its state in the model (`history`).
 #[derive(Clone, Default)]
 struct Node {
     record: Record,
@@ -107,7 +108,7 @@ impl World {
         World { nodes: (0..NODES).map(node).collect(), contexts: vec![Default::default(); CLIENTS], next: 1 }
     }
 
-    /// What a read of `nodes` shows, and what they know.
+    /// The merged record and the merged history of `nodes`.
     fn read(&self, nodes: u8) -> (Record, History) {
         let read = self.nodes.iter().enumerate().filter(|(index, _)| nodes & 1 << index != 0);
         read.fold(Default::default(), |(record, mut history), (_, node)| {
@@ -161,7 +162,7 @@ impl World {
         self.nodes.iter().for_each(|node| assert_agrees(&node.record, &node.history));
     }
 
-    /// Clocks of nodes differ.
+    /// The next timestamp of `node`, which is greater than `seen`. Each node's clock has a different skew.
     fn clock(&self, node: usize, seen: u64) -> u64 {
         (Hlc::from_millis(NOW.0).0 + self.next * 16 + node as u64 * 50).max(seen + 1)
     }
@@ -182,7 +183,7 @@ impl World {
         let effect = apply_in_context(rmw, &record, NOW, dot).unwrap();
         let base = history.base().max(context.base);
         let is_deletion = matches!(rmw, Rmw::DeleteSiblings { .. });
-        // A row tells what the actor knows, but for the value that was written without a context.
+        // A row carries the actor's whole history, except for plain writes (those without a context).
         history.0.retain(|_, fact| !fact.is_plain);
         history.0.insert(self.next, ModelWrite { base, replaced, is_plain: false, is_deletion });
         self.next += 1;
@@ -201,7 +202,7 @@ impl World {
     }
 }
 
-/// A record shows exactly the causal maxima of what is known: none lost, none false.
+/// Asserts that the record's siblings are exactly the causal maxima of the history.
 fn assert_agrees(record: &Record, history: &History) {
     let visible: Vec<u64> = record.siblings(NOW).iter().map(|sibling| number(sibling.value)).collect();
     assert_eq!(
@@ -328,7 +329,7 @@ fn a_deletion_counts_removed_values_and_writes_only_if_its_context_covers_any() 
     assert_eq!(key.run(&delete, 1).reply, RmwReply::Integer(2));
     assert_eq!(key.values(), [b"b"]);
     assert_eq!(key.run(&delete, 1).reply, RmwReply::Integer(0));
-    assert_eq!(key.writes, 3, "the second time there was nothing to do");
+    assert_eq!(key.writes, 3, "the repeated deletion writes nothing");
     let rest = key.context();
     assert_eq!(key.run(&Rmw::DeleteSiblings { context: &rest }, 1).reply, RmwReply::Integer(1));
     assert!(key.record.view(NOW).is_none() && !key.record.is_absent());
@@ -388,7 +389,7 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
     for actor in 1..=ACTORS_REBASE_THRESHOLD as u64 + 3 {
         before = key.context();
         let value = actor.to_string();
-        // Values of the last two are left: each write has seen all but the one before it.
+        // Each write's context covers all earlier writes except the previous one, so two siblings remain.
         let context = CausalContext::decode(&before).unwrap();
         let mut seen = context.seen.clone();
         seen.retain(|seen| seen + 1 != actor);
@@ -408,19 +409,19 @@ fn a_key_that_many_actors_have_written_moves_to_a_new_base_and_loses_nothing() {
     );
 }
 
-/// Bytes beside the values: of the newest row's value, of the record, of the token.
+/// The metadata overhead in bytes: of the newest row, of the record, and of the token.
 fn metadata(key: &SingleWriter) -> [usize; 3] {
     let values: usize = key.values().iter().map(Vec::len).sum();
     let cell = key.record.sibling_cells().max_by_key(|cell| cell.version).unwrap();
     let value_bytes: usize =
         SiblingSet::decode(cell.set).unwrap().siblings().iter().map(|s| s.value.len()).sum();
-    // A row's value is its head, the base, and the set.
+    // A row's value consists of a header byte, the base version and the sibling set.
     let row = 1 + 16 + cell.set.len() - value_bytes;
     let token = CausalContext::of(&key.record).token(7, super::tests::key()).len();
     [row, key.record.encoded().len() - values, token]
 }
 
-/// The table of `docs/siblings.md`.
+/// Checks the table in `docs/siblings.md`.
 #[test]
 fn metadata_at_1_5_and_20_actors_is_what_the_documentation_says() {
     for (actors, merged, concurrent) in [

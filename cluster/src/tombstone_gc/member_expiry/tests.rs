@@ -1,4 +1,4 @@
-//! Tests of member expiry: when a member expires, and above all when it must not.
+//! Tests of member expiry: the conditions under which a member expires, and those under which it must not.
 
 use super::*;
 use crate::ring::RingMember;
@@ -18,6 +18,7 @@ struct World {
     nodes: BTreeMap<NodeId, DowntimeTracker>,
     saved: BTreeMap<NodeId, Vec<u8>>,
     down: BTreeSet<NodeId>,
+    /// Nodes that have rejoined empty and are not repaired yet.
     empty: BTreeSet<NodeId>,
     expired_members: BTreeSet<NodeId>,
     incarnations: BTreeMap<NodeId, u64>,
@@ -51,7 +52,7 @@ impl World {
         others.map(|id| (id, observed(id))).collect()
     }
 
-    /// Advances by `time`, in steps of `STEP`.
+    /// Advances by `duration`, in steps of `STEP`.
     fn run(&mut self, time: Duration) {
         for _ in 0..time.as_secs() / STEP.as_secs() {
             self.at = self.at + STEP;

@@ -33,7 +33,7 @@ self_cell!(
 #[derive(Default)]
 struct PoolEntry {
     pooled: Option<PooledIterator>,
-    /// Used since the last release.
+    /// Whether the iterator was used since the last call of [`IteratorPool::release_idle`].
     is_used: bool,
 }
 

@@ -9,7 +9,7 @@ const BUCKET_BYTES: usize = 256;
 /// concurrent memtable writes.
 ///
 /// The memtable is designed for keys whose first four bytes are uniformly distributed. It also orders any
-/// other keys correctly, at the cost of a skip list.
+/// other keys correctly, but is then only as fast as a skip list.
 #[expect(
     clippy::expect_used,
     reason = "the memtable is statically linked, so its option string always parses"

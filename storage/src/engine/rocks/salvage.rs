@@ -1,8 +1,8 @@
 //! Salvage: replaces a database that has a block checksum mismatch with a copy of all readable data.
 //!
-//! RocksDB fails reads of such a block and cannot drop its file, because only compactions drop files, and
-//! they read them first. So a new database is built next to the corrupt one, which continues to serve reads
-//! and writes:
+//! RocksDB fails reads of such a block and cannot drop its file, because only a compaction drops a file, and
+//! it must read the file first. So a new database is built next to the corrupt one, which continues to serve
+//! reads and writes:
 //!
 //! 1. Metadata records, hints and the transaction log are copied completely, or the salvage fails. All
 //!    readable rows are copied; the unreadable ranges are *gaps*. Derived data (the expiry index and the
@@ -108,7 +108,7 @@ impl RocksEngine {
         Ok((copy, gaps))
     }
 
-    /// Writes `last` to `copy`, and replaces the database with it. Blocks reads and writes.
+    /// Writes `final_batch` to `copy`, and replaces the database with the copy. Blocks reads and writes.
     fn install_copy(&self, mut copy: SalvageCopy, last: &mut Batch) -> Result<(), StorageError> {
         let mut open = self.open.write();
         copy.replay_log()?;
@@ -129,7 +129,7 @@ impl RocksEngine {
 }
 
 impl SalvageCopy {
-    /// Copies the whole column family `which`, or fails.
+    /// Copies all of `column_family`, or fails.
     fn copy_family(&self, which: Family) -> Result<(), StorageError> {
         let mut entries = self.source.raw_iterator_cf(&family(&self.source, which)?);
         let mut batch = Batch::default();

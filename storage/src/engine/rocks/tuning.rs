@@ -21,11 +21,11 @@ use crate::superseded::SupersededFilter;
 const BLOOM_BITS: f64 = 15.0;
 /// Memtable size for rarely written column families.
 const SMALL_MEMTABLE_BYTES: usize = 4 << 20;
-/// Maximum number of small memtables that make up the row write buffer. They are merged when flushed, so an
-/// insert searches a structure that fits in the CPU cache, while the SST file is as large as with a single
-/// memtable. Each part starts a new log file.
+/// Maximum number of small memtables (*parts*) that make up the row write buffer. They are merged when
+/// flushed, so an insert searches a structure that fits in the CPU cache, while the SST file is as large as
+/// with a single memtable. Each part starts a new log file.
 const MEMTABLE_PARTS_MAX: usize = 32;
-/// Minimum size of one of these small memtables.
+/// Minimum size of one such part.
 const MEMTABLE_PART_BYTES_MIN: usize = 1 << 20;
 /// Size of the unflushed row memtables at which writes stop, in multiples of the flush size.
 pub(super) const FLUSHES_WAITING_MAX: usize = 3;

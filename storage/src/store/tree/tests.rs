@@ -142,8 +142,8 @@ fn disk_before() -> MemoryDisk {
     disk
 }
 
-/// Runs `steps` on a new disk, simulates a power failure that keeps `surviving` unsynced batches, and checks the
-/// result. Returns the number of unsynced batches, or `None` if this interleaving would block.
+/// Runs `steps` on a new disk, simulates a power failure that keeps `surviving` unsynced batches, and checks
+/// the result. Returns the number of unsynced batches, or `None` if this interleaving would block.
 fn run(steps: &[Step], surviving: Option<usize>) -> Option<usize> {
     let disk = disk_before();
     let store = open(&disk);

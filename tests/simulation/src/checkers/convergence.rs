@@ -1,5 +1,5 @@
-//! Convergence checks, run after faults have stopped and the cluster is quiescent (invariant 6, and the final
-//! checks of 1 and 7).
+//! Convergence checks, run after faults have stopped and the cluster is quiescent (invariant 6 of
+//! `docs/simulation.md`, and the final checks of invariants 1 and 7).
 
 use gyre_storage::{Body, Cell, ElementId, KeyRef, Record, UnixMillis};
 
@@ -84,8 +84,8 @@ impl Checkers {
     }
 }
 
-/// Normalizes a record by dropping the cells that its register has permanently superseded. A replica need not
-/// have them.
+/// Normalizes a record by dropping the cells that its register (its string value or tombstone) has
+/// permanently superseded. A replica need not have them.
 pub(crate) fn normalize(record: &Record, key: KeyRef<'_>) -> Record {
     let base = record.base();
     let superseded_actors: Vec<u64> =

@@ -1,8 +1,8 @@
 //! Checks that a member of a set or queue stays until a client removes it, and is never resurrected
-//! (invariant 13).
+//! (invariant 13 of `docs/simulation.md`).
 //!
-//! Each member contains the tag of the operation that adds it, so it is added only once. As for all other key
-//! kinds, quorum overlap determines what a read must observe (`quorum.rs`).
+//! Each member contains the unique tag of the operation that adds it, so it is added only once. As for all
+//! other key kinds, quorum overlap determines what a read must observe (`quorum.rs`).
 //!
 //! Only the reply of a pop identifies the member that it removed. A pop without a reply may have removed any
 //! member or none, so the number of missing members must not exceed the number of such pops.
@@ -112,8 +112,8 @@ impl ElementChecker {
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
 
-    /// Checks that a completed read may return `record`. If later operations may rely on the read, `holders` replicas now
-    /// hold its result.
+    /// Checks that a completed read may return `record`. If later operations may rely on the read, `holders`
+    /// replicas now hold its result.
     pub(crate) fn read(&mut self, operation: &Operation, record: &Record, holders: Option<usize>) -> Verdict {
         let visible = self.members(record).map_err(|message| format!("{message}\n{operation}"))?;
         self.check_visible(operation, &visible)?;
@@ -123,7 +123,8 @@ impl ElementChecker {
         Ok(())
     }
 
-    /// Records that an RMW was acknowledged with `reply`, and that `holders` replicas have applied it.
+    /// Records that a read-modify-write was acknowledged with `reply`, and that `holders` replicas have
+    /// applied it.
     pub(crate) fn acknowledge(
         &mut self,
         operation: &Operation,

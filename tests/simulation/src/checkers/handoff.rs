@@ -1,5 +1,5 @@
 //! Checks hinted handoff: once hints are replayed, every replica has each acknowledged row, without read
-//! repair (the part of invariant 6 that holds without anti-entropy).
+//! repair (the part of invariant 6 in `docs/simulation.md` that holds without anti-entropy).
 //!
 //! The check applies to the newest row of each key, regardless of older rows. A row is exempt if its hint may
 //! have been lost in a way that anti-entropy exists to repair:
@@ -97,7 +97,7 @@ impl HandoffChecker {
 
     /// Checks that every fallback has deleted its rows together with their hints, except for cells that its
     /// own actor continues to update. Skipped once a process has stopped, a hint has expired or a disk has
-    /// rejected a write: tombstone GC finds the orphaned rows then.
+    /// rejected a write: in those cases, tombstone GC finds the orphaned rows later.
     pub(crate) fn check_fallback_rows_deleted(&self, nodes: &[Node], ring: &Ring) -> Verdict {
         if !self.stops.is_empty() || self.lost_at.is_some() || self.has_orphaned_rows {
             return Ok(());

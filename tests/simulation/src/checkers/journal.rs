@@ -15,12 +15,13 @@ use crate::plan::RunPlan;
 use crate::queue::{Micros, SECOND};
 use crate::random::mix;
 
-/// How far the durable clock mark may be ahead of the newest row. A restarted clock resumes from the mark.
+/// How far the clock mark, the persisted upper bound of a node's clock, may be ahead of the newest row. A
+/// restarted clock resumes from the mark.
 const CLOCK_MARK_LEAD_MS: u64 = 400;
 
-/// No operation may write this long after its client received the outcome. A primary may start it for as long
-/// as the forwarding node may have waited, measured on skewed clocks, and it may then take as long as any
-/// operation.
+/// No operation may write this long after its client received the outcome. The limit has two parts: a primary
+/// may start a forwarded operation until the forwarding node's deadline, which is measured on skewed clocks,
+/// and the operation may then take its full time limit.
 const LATE_WRITE_DELAY_MAX: Micros = 8 * SECOND;
 
 /// The journal entry of a row.
@@ -39,7 +40,7 @@ struct KeyRows {
     /// For each operation, the lowest version of a row whose value ends with its tag. There are two such rows
     /// if one node's CAS was not accepted and another node executed the operation instead.
     versions_by_tag: BTreeMap<u64, Version>,
-    /// The dot of the sibling that each operation wrote.
+    /// The dot (the unique ID in a dotted version vector) of the sibling that each operation wrote.
     dots: BTreeMap<u64, Dot>,
     /// The hash of each sibling's value.
     siblings: BTreeMap<Dot, u64>,
@@ -324,7 +325,7 @@ fn content(row: &Row<'_>) -> u64 {
     match row.body {
         Body::Tombstone => mix(1),
         Body::Value(value) | Body::ValueWithEncoding(_, value) => mix(expiry ^ 2) ^ hash_of(value),
-        // Hash everything except the values, which may be swept individually.
+        // Hash everything except the values, which the expiry sweeper may remove individually.
         Body::Siblings { base, set } => {
             let set = SiblingSet::decode(set).expect("a sent sibling set is well-formed");
             let seen = set.seen().iter().map(|dot| (dot, 0));
@@ -352,7 +353,8 @@ pub(crate) fn marker(tag: u64) -> String {
 /// The operation that wrote `row`, if the row has its marker.
 fn writer_tag(row: &Row<'_>) -> Option<u64> {
     match (row.cell, row.body) {
-        // The headers of a patch may contain any byte, and may divide a marker between two chunks of a long string.
+        // A patch is a row that changes several elements. Its headers may contain any byte, and may divide a
+        // marker between two chunks of a long string.
         (Cell::Patch, Body::Value(patch)) => {
             let elements = Patch::read(patch, row.version)?
                 .into_iter()

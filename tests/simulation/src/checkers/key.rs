@@ -31,7 +31,7 @@ pub(crate) struct KeyChecker {
     pub(super) bounds: QuorumBounds,
     /// The greatest version acknowledged at any level. The final state must not be older.
     pub(super) acknowledged: LowerBound,
-    /// An acknowledged flush has deleted this and everything older.
+    /// The greatest version that an acknowledged flush is known to have deleted, along with all older ones.
     pub(super) flushed: Version,
     /// The greatest version that at least two nodes had stored when it was acknowledged.
     pub(super) durable: Version,
@@ -41,8 +41,8 @@ pub(crate) struct KeyChecker {
     pub(super) acknowledged_versions: Vec<Version>,
     /// The sum of all increments ever requested.
     pub(super) requested: i64,
-    /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows. Read-modify-writes are
-    /// then serial under every fault.
+    /// Whether all writes so far were at STRICT QUORUM or above, and no replica has lost rows.
+    /// Read-modify-writes are then serial under every fault.
     pub(super) is_strict: bool,
     pub(super) log: LogChecker,
     pub(super) lock: LockChecker,
@@ -63,7 +63,7 @@ impl KeyChecker {
         level.needed(self.replicas.len())
     }
 
-    /// Records the end of a write, successful or not, for the order check. Ignores reads.
+    /// Records the end of a write, successful or not, for the [`OrderChecker`]. Ignores reads.
     pub(super) fn ended(&mut self, operation: &Operation) {
         if let (false, Some(at), Some(version)) =
             (operation.action.is_read(), operation.ended_at, operation.version)
@@ -72,7 +72,7 @@ impl KeyChecker {
         }
     }
 
-    /// Checks invariants 1 to 5 and 7, as far as a single read can.
+    /// Checks a read against invariants 1 to 5 and 7 of `docs/simulation.md`.
     pub(super) fn read(
         &mut self,
         operation: &mut Operation,
@@ -227,7 +227,8 @@ impl KeyChecker {
                     let (read, write) = (operation.levels.read, operation.levels.write);
                     self.bounds.add(self.needed(write), delta);
                     let seen = LowerBound { version: Version::ZERO, count: *value };
-                    // The reply includes this increment, which only the write level has stored.
+                    // The reply includes this increment, which is known to be on only as many replicas as the
+                    // write level requires.
                     self.bounds.raise(self.needed(read.min(write)), seen);
                 }
                 if !operation.is_tainted {

@@ -4,7 +4,7 @@
 //! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993), in the form given
 //! by Lowe, "Testing for Linearizability" (2017). It walks the history in time order and tracks every
 //! possible state of the key, together with the pending operations that have taken effect in that state. An
-//! operation must have taken effect only when it completes.
+//! operation is not required to have taken effect until it completes.
 //!
 //! Because blind writes and reads take no lock, two relaxations apply (`docs/consistency.md`):
 //!
@@ -97,7 +97,8 @@ impl LinearizabilityChecker {
         call.end = Some((at, result));
     }
 
-    /// Ends the history. The part before the loss is still checked; open operations keep an unknown outcome.
+    /// Ends the history when a replica loses data. The part before the data loss is still checked; pending
+    /// operations keep an unknown outcome.
     pub(crate) fn rows_lost(&mut self) {
         self.is_closed = true;
     }
@@ -217,7 +218,8 @@ impl Call {
 }
 
 impl super::Checkers {
-    /// Checks invariant 14 on all keys. Returns the number of operations checked.
+    /// Checks linearizability (invariant 14 of `docs/simulation.md`) on all keys. Returns the number of
+    /// operations checked.
     pub(crate) fn check_linearizability(&self) -> Result<usize, (usize, String)> {
         let check_key = |(index, key): (usize, &super::KeyChecker)| {
             key.linearizability.check().map_err(|message| (index, message))

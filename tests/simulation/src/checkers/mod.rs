@@ -54,7 +54,7 @@ pub(crate) struct Checkers {
     /// The number of acknowledged writes that lost to earlier ones, because most clocks were wrong or a node
     /// started with too few peers.
     pub(crate) superseded_writes: u64,
-    /// Whether every node has reached every other in time so far, so that read-modify-writes are serial and
+    /// Whether no node has been unreachable or unresponsive so far, so that read-modify-writes are serial and
     /// no fallback is used.
     is_serial: bool,
 }
@@ -75,8 +75,8 @@ pub(crate) enum DataLoss {
 enum SurvivalGuarantee {
     /// Writes that two nodes held from their acknowledgment until now.
     OnTwoNodes,
-    /// Writes that two nodes had stored when they were acknowledged. No two nodes lose rows from the same
-    /// second.
+    /// Writes that two nodes had stored when they were acknowledged. This relies on the fault schedule: two
+    /// nodes never both lose writes that were made within the same second.
     Durable,
     Nothing,
 }
@@ -278,7 +278,8 @@ impl Checkers {
                 );
             }
             Outcome::Modified(reply) => key.check_rmw(operation, reply, env)?,
-            // Expected if a clock was wrong, and just after a restart.
+            // A causal context may be ahead of the node's clock if a clock was wrong, or just after a
+            // restart.
             Outcome::Rejected(RmwError::ContextAhead) => {}
             Outcome::Rejected(_) => {
                 ensure!(key.kind == KeyKind::Mixed, "a {:?} key rejected {operation}", key.kind);
@@ -290,12 +291,12 @@ impl Checkers {
         if is_serial { key.check_serial(operation, outcome) } else { Ok(()) }
     }
 
-    /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and `node_records`
-    /// that of every node.
+    /// Handles data loss on a replica of `key`. `records` is now the state of each replica, and
+    /// `node_records` that of every node.
     ///
     /// A write that two nodes acknowledged must survive on some node. After a disk loss, this always applies
     /// if two nodes held the write until then. After a power failure, it applies except under
-    /// `appendfsync no` (the plan never lets two machines lose rows from the same second).
+    /// `appendfsync no` (two machines never both lose writes that were made within the same second).
     pub(crate) fn rows_lost(
         &mut self,
         key: usize,

@@ -1,18 +1,19 @@
 //! Checks that sufficiently separated writes are ordered in real time. While most wall clocks are within the
 //! allowed drift of each other, a write that ended before another started has the lower version. An
-//! overwritten or deleted value is therefore never resurrected (invariant 4), whatever happened to it in
-//! between.
+//! overwritten or deleted value is therefore never resurrected (invariant 4 of `docs/simulation.md`),
+//! whatever faults occur between the two writes.
 
 use gyre_storage::Version;
 
 use crate::history::Operation;
 use crate::queue::{Micros, SECOND};
 
-/// The required separation. It covers clocks that are off by half the drift in opposite directions, and a
-/// restart from the durable clock mark, which is ahead of both.
+/// The required separation. It covers two clocks that are each off by half the allowed drift, in opposite
+/// directions. It also covers a restart, after which a clock resumes from its persisted upper bound, which is
+/// ahead of both.
 const SEPARATION: Micros = 2 * SECOND;
-/// The required separation if some clocks are wrong. A node's time may be off by one more drift, and nodes
-/// follow clocks that are equally far ahead.
+/// The required separation if some clocks are wrong. A node's time may then be off by the allowed drift once
+/// more, and nodes also accept timestamps that are that much further ahead.
 const SEPARATION_WITH_WRONG_CLOCKS: Micros = 4 * SECOND;
 
 /// The end times of the writes to a key, each with the greatest version up to that time.

@@ -1,6 +1,8 @@
-//! The count that `WAIT` would report for a write never exceeds the number of nodes that have stored its rows.
+//! Checks that the count that `WAIT` would report for a write never exceeds the number of nodes that have
+//! stored its rows.
 //!
-//! A receipt is checked when the client gets it, and again after every input to the worker that can refresh it.
+//! A coordinator returns that count in a *receipt*, and refreshes it as more acknowledgments arrive. A
+//! receipt is checked when the client gets it, and again after every input to the worker that can refresh it.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -20,7 +22,8 @@ pub(crate) type RowId = (u64, Version);
 /// The rows that a receipt covers.
 #[derive(Debug)]
 enum Write {
-    /// Any one row of the key that was first stored in this period. The checker does not learn the version of a read-modify-write's row.
+    /// Any one row of the key that was first stored in this period. The checker does not learn the version of
+    /// a read-modify-write's row.
     AnyRow { key_hash: u64, period: RangeInclusive<Micros> },
     /// All of these rows.
     Rows(Vec<RowId>),
@@ -38,7 +41,8 @@ struct IssuedReceipt {
 /// Tracks which nodes have stored each row, and checks receipts against that.
 #[derive(Default)]
 pub(crate) struct ReceiptChecker {
-    /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count wrong.
+    /// The nodes that have ever committed each row. A later loss of the disk does not make an earlier count
+    /// wrong.
     holders: BTreeMap<RowId, Vec<usize>>,
     /// By key hash, the versions in the order in which they were first stored.
     first_stored: BTreeMap<u64, Vec<(Micros, Version)>>,
@@ -103,7 +107,8 @@ impl ReceiptChecker {
         self.check(IssuedReceipt { tag, receipt, write, overcount });
     }
 
-    /// Rechecks the pending receipts of `worker` at `node`, after its coordinator `core` has handled an input.
+    /// Rechecks the pending receipts of `worker` at `node`, after its coordinator `core` has handled an
+    /// input.
     pub(crate) fn refresh(&mut self, node: NodeId, worker: usize, core: &Coordinator) {
         for issued in self.pending.remove(&(node, worker)).unwrap_or_default() {
             self.check(IssuedReceipt { receipt: core.refresh(issued.receipt), overcount: 0, ..issued });

@@ -1,5 +1,6 @@
-//! Checks of read-modify-writes. None is ever executed twice. They are serial under STRICT until a replica loses rows,
-//! and under SLOPPY until the first fault.
+//! Checks read-modify-writes (RMWs). No RMW may ever execute twice. The RMWs of a key must also be serial,
+//! that is, take effect one at a time: under STRICT until a replica loses rows, and under SLOPPY until the
+//! first fault.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +60,8 @@ impl LogChecker {
     }
 }
 
-/// A counter whose increments are serial, so that each reserves a range of numbers of its own.
+/// The checker state of a counter whose increments are serial, so that each reserves a range of numbers of
+/// its own.
 #[derive(Default)]
 pub(crate) struct SequenceChecker {
     /// For each reply, the value before the increment and the operation.
@@ -67,8 +69,9 @@ pub(crate) struct SequenceChecker {
 }
 
 impl SequenceChecker {
-    /// An increment by a positive `delta` was acknowledged with `reply`. No other one may have returned the same number,
-    /// or more generally a range that overlaps with `reply - delta + 1..=reply`.
+    /// Checks an increment by a positive `delta` that was acknowledged with `reply`. No other increment may
+    /// have returned the same number, or more generally a range that overlaps with
+    /// `reply - delta + 1..=reply`.
     pub(crate) fn incremented(&mut self, operation: &Operation, delta: i64, reply: i64) -> Verdict {
         let before = reply - delta;
         if let Some((other_reply, (other_before, other))) = self.ranges.range(before + 1..).next() {

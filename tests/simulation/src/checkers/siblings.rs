@@ -1,5 +1,5 @@
-//! Invariant 8: a key written with causal contexts returns exactly the causally maximal values, with no lost
-//! and no false siblings.
+//! Checks invariant 8 of `docs/simulation.md`: a key written with causal contexts returns exactly the
+//! causally maximal values, with no lost and no false siblings.
 //!
 //! The check uses only client observations: the values that a read returned, and hence the values that a
 //! write with that read's context superseded. It inspects versions, dots and version vectors only to
@@ -9,8 +9,8 @@
 //!   whose context covers it.
 //! - *No false siblings*: a read that must observe a write returns no value that this write superseded,
 //!   directly or transitively. Nor does it return two values of which one superseded the other.
-//! - As for all other key kinds, quorum overlap determines what a read must observe (`quorum.rs`). A write that
-//!   it must observe but does not return is superseded, and must never reappear.
+//! - As for all other key kinds, quorum overlap determines what a read must observe (`quorum.rs`). A write
+//!   that it must observe but does not return is superseded, and must never reappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,8 +103,8 @@ impl SiblingChecker {
         holders.and_then(|at| self.by_holders.get(at)).cloned().unwrap_or_default()
     }
 
-    /// Checks that a completed read may return `record` at time `wall`. If later operations may rely on the read, `holders`
-    /// replicas now hold its result.
+    /// Checks that a completed read may return `record` at time `wall`. If later operations may rely on the
+    /// read, `holders` replicas now hold its result.
     pub(crate) fn read(
         &mut self,
         operation: &Operation,

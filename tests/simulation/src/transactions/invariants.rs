@@ -8,9 +8,9 @@
 //!   operation observes it in both.
 //! - **Unique**: no sequence number is issued twice, by INCR or by a transaction. No increment is lost, and
 //!   the sequence never decreases.
-//! - **Serial**: no acknowledged write to a mark lies between the version that a transaction read and the
-//!   version that it wrote. (This applies only to strings: counters and sets merge concurrent writes without
-//!   loss.)
+//! - **Serial**: no acknowledged write to a register (a shared string key) lies between the version that a
+//!   transaction read and the version that it wrote. (This applies only to strings: counters and sets merge
+//!   concurrent writes without loss.)
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ struct Entry {
     program: Program,
     started_at: Micros,
     ended: Option<(Micros, TransactionStatus)>,
-    /// When a plain read first returned it, or could have.
+    /// When a plain read first returned the entry's writes, or could have returned them.
     visible_at: Option<Micros>,
 }
 
@@ -51,7 +51,7 @@ impl Entry {
         }
     }
 
-    /// If it is a transfer from or to `account`, its other account.
+    /// The other account, if the entry is a transfer from or to `account`.
     fn other_account(&self, account: usize) -> Option<usize> {
         match self.program {
             Program::Transfer { from, to, .. } if from == account => Some(to),
@@ -70,8 +70,8 @@ pub(crate) struct TransactionChecker {
     moved: BTreeSet<(u64, usize)>,
     /// Each observed sequence value, with the time and whether the observing operation issued it.
     numbers: Vec<(Micros, i64, bool)>,
-    /// For each mark, the versions that transactions read and wrote, and the versions of acknowledged plain
-    /// writes.
+    /// For each register, the versions that transactions read and wrote, and the versions of acknowledged
+    /// plain writes.
     marks: [MarkHistory; MARK_COUNT],
 }
 
@@ -151,7 +151,8 @@ impl TransactionChecker {
         Ok(())
     }
 
-    /// The transfers of `account` that began after `since`, and that are not known to be committed or aborted, with their other accounts.
+    /// The transfers of `account` that began after `since`, and that are not known to be committed or
+    /// aborted, with their other accounts.
     pub(super) fn undecided_transfers(&self, account: usize, since: Micros) -> Vec<(u64, usize)> {
         let recent = self.entries.iter().rev().take_while(|(_, entry)| entry.started_at > since);
         let undecided = recent.filter(|(_, entry)| entry.must_be_seen(Micros::MAX).is_none());
@@ -312,7 +313,7 @@ impl TransactionChecker {
                 let lost_update = changes.iter().find(skips_version);
                 ensure!(
                     lost_update.is_none(),
-                    "lost update: {version:?} of mark {mark} is within {lost_update:?}"
+                    "lost update: {version:?} of register {mark} is within {lost_update:?}"
                 );
             }
         }

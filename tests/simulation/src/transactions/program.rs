@@ -16,7 +16,7 @@ const LEDGERS: usize = ACCOUNTS;
 /// The key index of the first list that jobs move through.
 const LISTS: usize = LEDGERS + ACCOUNTS;
 const LIST_COUNT: usize = 3;
-/// The key index of the first mark: a string that all clients write.
+/// The key index of the first register: a string that all clients write, to detect lost updates.
 pub(super) const MARKS: usize = LISTS + LIST_COUNT;
 pub(super) const MARK_COUNT: usize = 2;
 /// The key index of the counter that issues sequence numbers.
@@ -35,7 +35,7 @@ pub(super) enum Program {
     Move { from: usize },
     /// Reads all lists.
     ReadLists,
-    /// Writes all marks.
+    /// Writes all registers.
     Mark,
     /// Reads an account's ledger, outside a transaction.
     ReadLedger { account: usize },
@@ -49,7 +49,7 @@ pub(super) enum Program {
     ReadSequence,
     /// RPUSH of a new job, outside a transaction.
     Push,
-    /// SET of a mark, outside a transaction.
+    /// SET of a register, outside a transaction.
     Write { mark: usize },
 }
 
@@ -66,11 +66,12 @@ pub(super) struct Observations {
     pub(super) number: Option<i64>,
     /// The job that it has moved.
     pub(super) moved: Option<u64>,
-    /// For each mark, the version that it read and the version that it wrote.
+    /// For each register, the version that it read and the version that it wrote.
     pub(super) marks: Vec<(Version, Version)>,
 }
 
-/// The name of a key. It differs from all of the plan's keys.
+/// The name of the key with index `key`. It differs from all of the plan's keys. Registers are named
+/// `mark:N`; names determine placement, so changing one would change the run of every seed.
 pub(super) fn name(key: usize) -> Vec<u8> {
     match key {
         0..LEDGERS => format!("account:{key}"),
@@ -82,7 +83,7 @@ pub(super) fn name(key: usize) -> Vec<u8> {
     .into_bytes()
 }
 
-/// The value that transaction `id` writes to a ledger, a list or a mark.
+/// The value that transaction `id` writes to a ledger, a list or a register.
 pub(super) fn value(id: u64) -> Vec<u8> {
     marker(id).into_bytes()
 }
@@ -110,7 +111,7 @@ impl Program {
         }
     }
 
-    /// Whether it is a transaction, and not a single command.
+    /// Whether the program is a transaction, and not a single command.
     pub(super) fn is_transaction(self) -> bool {
         self == Program::IncrementByScript || self.keys().len() > 1
     }
@@ -238,7 +239,7 @@ fn balance(write_set: &WriteSet, account: usize, env: &WriteSetEnv<'_>) -> i64 {
     text.map_or(0, |text| String::from_utf8_lossy(&text).parse().expect("an account balance is a number"))
 }
 
-/// Even accounts are changed by GET and SET, others by INCRBY.
+/// Even-numbered accounts are changed by GET and SET, others by INCRBY.
 fn add(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'_>) {
     if account.is_multiple_of(2) {
         let after = balance(write_set, account, env) + delta;
@@ -248,7 +249,7 @@ fn add(write_set: &mut WriteSet, account: usize, delta: i64, env: &WriteSetEnv<'
     }
 }
 
-/// Even accounts have a set as their ledger, others a string.
+/// Even-numbered accounts have a set as their ledger, others a string.
 pub(super) fn is_set(account: usize) -> bool {
     account.is_multiple_of(2)
 }

@@ -1,5 +1,5 @@
-//! The apply phase: after the decision to commit, delivers the rows to every replica and then forgets the
-//! transaction.
+//! The apply phase: after the decision to commit, delivers the rows to every replica and then deletes the
+//! transaction's records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -113,8 +113,8 @@ impl CommitOp {
         }
     }
 
-    /// Sends `node` the rows of the keys for which it is a participant or, without `is_participant`, only a
-    /// contact.
+    /// Sends `node` the rows of the keys that it stores: if `is_participant`, those for which it is a
+    /// participant, otherwise the rest.
     fn send_rows(&mut self, cx: &mut Context<'_>, node: NodeId, is_participant: bool) {
         let repairs = self.repairs.entry(node).or_default();
         for (part, target) in self.parts.iter().zip(&mut self.targets).filter(|(part, _)| part.writes()) {
@@ -210,8 +210,8 @@ impl CommitOp {
         Action::Wait
     }
 
-    /// Stores hints for the replicas that may lack rows, and deletes the transaction records unless a counted
-    /// participant may still need them.
+    /// Stores hints for the replicas that may lack rows, and deletes the transaction records unless a
+    /// participant that had prepared before the proposal may still need them.
     pub(super) fn finish_apply(&self, cx: &mut Context<'_>) {
         self.store_missing_hints(cx);
         let has_applied = |node: &NodeId| self.participants.get(node) == Some(&Participant::Applied);

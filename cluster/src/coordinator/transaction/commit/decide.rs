@@ -99,7 +99,8 @@ impl CommitOp {
         Some(Members { acceptors, nodes, slot: part.key().slot(), epoch: cx.env.epoch })
     }
 
-    /// Enters the transaction in this node's table, before any other node can know of it. The entry takes over the locks.
+    /// Adds the transaction to this node's table, before any other node can know of it. The entry takes over
+    /// the locks.
     fn register(&mut self, cx: &mut Context<'_>, header: &Intent, bytes: usize) {
         let Some(members) = self.members.clone() else { return };
         let local = cx.env.config.node;
@@ -110,10 +111,10 @@ impl CommitOp {
         let mut entry = Entry::new(members, Some(intent), cx.env.timing(cx.now.mono, bytes));
         entry.outcome = Some(Arc::clone(&self.learned));
         self.allowed_until = cx.now.mono + 2 * cx.env.time_to_write(bytes);
-        assert!(cx.env.register(cx.now.mono, self.id, entry).is_none(), "transaction ids are unique");
+        assert!(cx.env.register(cx.now.mono, self.id, entry).is_none(), "transaction IDs are unique");
     }
 
-    /// Counts a reply to a prepare, a vote or a decision, or the loss of a node.
+    /// Records a reply to a prepare, a vote or a decision, or the loss of a node.
     pub(super) fn count(&mut self, cx: &mut Context<'_>, response: &Response) {
         let (node, content) = (response.from, &response.content);
         if matches!(content, Content::PeerLost) {
@@ -217,7 +218,8 @@ impl CommitOp {
         }
         let Some(members) = &self.members else { return self.committed(cx) };
         if cx.now.mono > self.allowed_until + cx.env.config.timeout {
-            // This process was paused. Recovery may have aborted the transaction and deleted its records without it.
+            // This process was paused. Recovery may have aborted the transaction and deleted its records
+            // without this node's acknowledgment.
             return self.retry_fresh(cx);
         }
         let local = cx.env.config.node;
@@ -257,13 +259,13 @@ impl CommitOp {
             }
             // After a failed write, the vote may or may not be on disk.
             (Content::Failed(Reason::Storage | Reason::DiskFull { .. }), _) => self.time_out(),
-            // A recovery came first, and this node has not voted.
+            // A recovery has preempted ballot zero, so this node has not voted.
             _ => self.retry_fresh(cx),
         }
     }
 
-    /// Asks the acceptors that have prepared to vote. One that prepares later is not asked: by then the transaction may have been
-    /// aborted and forgotten.
+    /// Asks the acceptors that have prepared to vote. One that prepares later is not asked: by then the
+    /// transaction may have been aborted and forgotten.
     fn propose(&mut self, cx: &mut Context<'_>, own_vote: Option<PaxosReply>) -> Action {
         // Another worker may serve a recovery at any moment.
         match self.learned.get() {
